@@ -10,6 +10,8 @@ import (
 	_ "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
+	emptypb "google.golang.org/protobuf/types/known/emptypb"
+	timestamppb "google.golang.org/protobuf/types/known/timestamppb"
 	reflect "reflect"
 	sync "sync"
 	unsafe "unsafe"
@@ -279,8 +281,10 @@ func (x *Payment) GetCents() int64 {
 
 // Receipt is the provider's answer to a payment.
 type Receipt struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Declined      bool                   `protobuf:"varint,1,opt,name=declined,proto3" json:"declined,omitempty"`
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Declined bool                   `protobuf:"varint,1,opt,name=declined,proto3" json:"declined,omitempty"`
+	// The wallet has given up, and does not know whether the money has moved.
+	Unknown       bool `protobuf:"varint,2,opt,name=unknown,proto3" json:"unknown,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -322,6 +326,66 @@ func (x *Receipt) GetDeclined() bool {
 	return false
 }
 
+func (x *Receipt) GetUnknown() bool {
+	if x != nil {
+		return x.Unknown
+	}
+	return false
+}
+
+type Bill struct {
+	state   protoimpl.MessageState `protogen:"open.v1"`
+	Payment *Payment               `protobuf:"bytes,1,opt,name=payment,proto3" json:"payment,omitempty"`
+	// No attempt starts after this time.
+	Deadline      *timestamppb.Timestamp `protobuf:"bytes,2,opt,name=deadline,proto3" json:"deadline,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Bill) Reset() {
+	*x = Bill{}
+	mi := &file_walletpb_wallet_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Bill) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Bill) ProtoMessage() {}
+
+func (x *Bill) ProtoReflect() protoreflect.Message {
+	mi := &file_walletpb_wallet_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Bill.ProtoReflect.Descriptor instead.
+func (*Bill) Descriptor() ([]byte, []int) {
+	return file_walletpb_wallet_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *Bill) GetPayment() *Payment {
+	if x != nil {
+		return x.Payment
+	}
+	return nil
+}
+
+func (x *Bill) GetDeadline() *timestamppb.Timestamp {
+	if x != nil {
+		return x.Deadline
+	}
+	return nil
+}
+
 type Plan struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Account string                 `protobuf:"bytes,1,opt,name=account,proto3" json:"account,omitempty"`
@@ -331,14 +395,16 @@ type Plan struct {
 	Cents       int64  `protobuf:"varint,3,opt,name=cents,proto3" json:"cents,omitempty"`
 	Instalments uint32 `protobuf:"varint,4,opt,name=instalments,proto3" json:"instalments,omitempty"`
 	// How many instalments have been started. The service sets it.
-	Started       uint32 `protobuf:"varint,5,opt,name=started,proto3" json:"started,omitempty"`
+	Started uint32 `protobuf:"varint,5,opt,name=started,proto3" json:"started,omitempty"`
+	// The time of the first instalment. The service sets it.
+	First         *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=first,proto3" json:"first,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Plan) Reset() {
 	*x = Plan{}
-	mi := &file_walletpb_wallet_proto_msgTypes[6]
+	mi := &file_walletpb_wallet_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -350,7 +416,7 @@ func (x *Plan) String() string {
 func (*Plan) ProtoMessage() {}
 
 func (x *Plan) ProtoReflect() protoreflect.Message {
-	mi := &file_walletpb_wallet_proto_msgTypes[6]
+	mi := &file_walletpb_wallet_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -363,7 +429,7 @@ func (x *Plan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Plan.ProtoReflect.Descriptor instead.
 func (*Plan) Descriptor() ([]byte, []int) {
-	return file_walletpb_wallet_proto_rawDescGZIP(), []int{6}
+	return file_walletpb_wallet_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *Plan) GetAccount() string {
@@ -401,11 +467,178 @@ func (x *Plan) GetStarted() uint32 {
 	return 0
 }
 
+func (x *Plan) GetFirst() *timestamppb.Timestamp {
+	if x != nil {
+		return x.First
+	}
+	return nil
+}
+
+// Contact holds personal data.
+type Contact struct {
+	state   protoimpl.MessageState `protogen:"open.v1"`
+	Account string                 `protobuf:"bytes,1,opt,name=account,proto3" json:"account,omitempty"`
+	Email   string                 `protobuf:"bytes,2,opt,name=email,proto3" json:"email,omitempty"`
+	// The customer database has this version. The service sets it.
+	Copied        bool `protobuf:"varint,3,opt,name=copied,proto3" json:"copied,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Contact) Reset() {
+	*x = Contact{}
+	mi := &file_walletpb_wallet_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Contact) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Contact) ProtoMessage() {}
+
+func (x *Contact) ProtoReflect() protoreflect.Message {
+	mi := &file_walletpb_wallet_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Contact.ProtoReflect.Descriptor instead.
+func (*Contact) Descriptor() ([]byte, []int) {
+	return file_walletpb_wallet_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *Contact) GetAccount() string {
+	if x != nil {
+		return x.Account
+	}
+	return ""
+}
+
+func (x *Contact) GetEmail() string {
+	if x != nil {
+		return x.Email
+	}
+	return ""
+}
+
+func (x *Contact) GetCopied() bool {
+	if x != nil {
+		return x.Copied
+	}
+	return false
+}
+
+type EraseContactRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Account       string                 `protobuf:"bytes,1,opt,name=account,proto3" json:"account,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *EraseContactRequest) Reset() {
+	*x = EraseContactRequest{}
+	mi := &file_walletpb_wallet_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *EraseContactRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*EraseContactRequest) ProtoMessage() {}
+
+func (x *EraseContactRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_walletpb_wallet_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use EraseContactRequest.ProtoReflect.Descriptor instead.
+func (*EraseContactRequest) Descriptor() ([]byte, []int) {
+	return file_walletpb_wallet_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *EraseContactRequest) GetAccount() string {
+	if x != nil {
+		return x.Account
+	}
+	return ""
+}
+
+// Changes holds the IDs of two changes of a contact.
+type Changes struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Newest uint64                 `protobuf:"varint,1,opt,name=newest,proto3" json:"newest,omitempty"`
+	// The one for which a task was last started.
+	Started       uint64 `protobuf:"varint,2,opt,name=started,proto3" json:"started,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Changes) Reset() {
+	*x = Changes{}
+	mi := &file_walletpb_wallet_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Changes) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Changes) ProtoMessage() {}
+
+func (x *Changes) ProtoReflect() protoreflect.Message {
+	mi := &file_walletpb_wallet_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Changes.ProtoReflect.Descriptor instead.
+func (*Changes) Descriptor() ([]byte, []int) {
+	return file_walletpb_wallet_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *Changes) GetNewest() uint64 {
+	if x != nil {
+		return x.Newest
+	}
+	return 0
+}
+
+func (x *Changes) GetStarted() uint64 {
+	if x != nil {
+		return x.Started
+	}
+	return 0
+}
+
 var File_walletpb_wallet_proto protoreflect.FileDescriptor
 
 const file_walletpb_wallet_proto_rawDesc = "" +
 	"\n" +
-	"\x15walletpb/wallet.proto\x12\x06wallet\x1a\x1bunderstudy/v1/options.proto\"\x1f\n" +
+	"\x15walletpb/wallet.proto\x12\x06wallet\x1a\x1bgoogle/protobuf/empty.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1bunderstudy/v1/options.proto\"\x1f\n" +
 	"\aAccount\x12\x14\n" +
 	"\x05cents\x18\x01 \x01(\x03R\x05cents\"8\n" +
 	"\x06Amount\x12\x18\n" +
@@ -420,20 +653,38 @@ const file_walletpb_wallet_proto_rawDesc = "" +
 	"\aPayment\x12\x18\n" +
 	"\aaccount\x18\x01 \x01(\tR\aaccount\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\tR\x02id\x12\x14\n" +
-	"\x05cents\x18\x03 \x01(\x03R\x05cents\"%\n" +
+	"\x05cents\x18\x03 \x01(\x03R\x05cents\"?\n" +
 	"\aReceipt\x12\x1a\n" +
-	"\bdeclined\x18\x01 \x01(\bR\bdeclined\"\x82\x01\n" +
+	"\bdeclined\x18\x01 \x01(\bR\bdeclined\x12\x18\n" +
+	"\aunknown\x18\x02 \x01(\bR\aunknown\"i\n" +
+	"\x04Bill\x12)\n" +
+	"\apayment\x18\x01 \x01(\v2\x0f.wallet.PaymentR\apayment\x126\n" +
+	"\bdeadline\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\bdeadline\"\xb4\x01\n" +
 	"\x04Plan\x12\x18\n" +
 	"\aaccount\x18\x01 \x01(\tR\aaccount\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\tR\x02id\x12\x14\n" +
 	"\x05cents\x18\x03 \x01(\x03R\x05cents\x12 \n" +
 	"\vinstalments\x18\x04 \x01(\rR\vinstalments\x12\x18\n" +
-	"\astarted\x18\x05 \x01(\rR\astarted2\xa5\x02\n" +
+	"\astarted\x18\x05 \x01(\rR\astarted\x120\n" +
+	"\x05first\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\x05first\"Q\n" +
+	"\aContact\x12\x18\n" +
+	"\aaccount\x18\x01 \x01(\tR\aaccount\x12\x14\n" +
+	"\x05email\x18\x02 \x01(\tR\x05email\x12\x16\n" +
+	"\x06copied\x18\x03 \x01(\bR\x06copied\"/\n" +
+	"\x13EraseContactRequest\x12\x18\n" +
+	"\aaccount\x18\x01 \x01(\tR\aaccount\";\n" +
+	"\aChanges\x12\x16\n" +
+	"\x06newest\x18\x01 \x01(\x04R\x06newest\x12\x18\n" +
+	"\astarted\x18\x02 \x01(\x04R\astarted2\xfa\x03\n" +
 	"\x06Wallet\x127\n" +
 	"\aDeposit\x12\x0e.wallet.Amount\x1a\x0f.wallet.Account\"\v\xfa\xa9\x19\aaccount\x125\n" +
 	"\x05Spend\x12\x0e.wallet.Amount\x1a\x0f.wallet.Account\"\v\xfa\xa9\x19\aaccount\x129\n" +
 	"\bWithdraw\x12\x0f.wallet.Payment\x1a\x0f.wallet.Account\"\v\xfa\xa9\x19\aaccount\x124\n" +
-	"\tSubscribe\x12\f.wallet.Plan\x1a\f.wallet.Plan\"\v\xfa\xa9\x19\aaccount\x12:\n" +
+	"\tSubscribe\x12\f.wallet.Plan\x1a\f.wallet.Plan\"\v\xfa\xa9\x19\aaccount\x12=\n" +
+	"\aPayBill\x12\f.wallet.Bill\x1a\x0f.wallet.Account\"\x13\xfa\xa9\x19\x0fpayment.account\x12B\n" +
+	"\n" +
+	"SetContact\x12\x0f.wallet.Contact\x1a\x16.google.protobuf.Empty\"\v\xfa\xa9\x19\aaccount\x12P\n" +
+	"\fEraseContact\x12\x1b.wallet.EraseContactRequest\x1a\x16.google.protobuf.Empty\"\v\xfa\xa9\x19\aaccount\x12:\n" +
 	"\x03Get\x12\x12.wallet.GetRequest\x1a\x0f.wallet.Account\"\x0e\xfa\xa9\x19\aaccount\x90\x02\x01B?Z=github.com/understudy-rpc/understudy/examples/wallet/walletpbb\x06proto3"
 
 var (
@@ -448,32 +699,47 @@ func file_walletpb_wallet_proto_rawDescGZIP() []byte {
 	return file_walletpb_wallet_proto_rawDescData
 }
 
-var file_walletpb_wallet_proto_msgTypes = make([]protoimpl.MessageInfo, 7)
+var file_walletpb_wallet_proto_msgTypes = make([]protoimpl.MessageInfo, 11)
 var file_walletpb_wallet_proto_goTypes = []any{
-	(*Account)(nil),    // 0: wallet.Account
-	(*Amount)(nil),     // 1: wallet.Amount
-	(*GetRequest)(nil), // 2: wallet.GetRequest
-	(*Alert)(nil),      // 3: wallet.Alert
-	(*Payment)(nil),    // 4: wallet.Payment
-	(*Receipt)(nil),    // 5: wallet.Receipt
-	(*Plan)(nil),       // 6: wallet.Plan
+	(*Account)(nil),               // 0: wallet.Account
+	(*Amount)(nil),                // 1: wallet.Amount
+	(*GetRequest)(nil),            // 2: wallet.GetRequest
+	(*Alert)(nil),                 // 3: wallet.Alert
+	(*Payment)(nil),               // 4: wallet.Payment
+	(*Receipt)(nil),               // 5: wallet.Receipt
+	(*Bill)(nil),                  // 6: wallet.Bill
+	(*Plan)(nil),                  // 7: wallet.Plan
+	(*Contact)(nil),               // 8: wallet.Contact
+	(*EraseContactRequest)(nil),   // 9: wallet.EraseContactRequest
+	(*Changes)(nil),               // 10: wallet.Changes
+	(*timestamppb.Timestamp)(nil), // 11: google.protobuf.Timestamp
+	(*emptypb.Empty)(nil),         // 12: google.protobuf.Empty
 }
 var file_walletpb_wallet_proto_depIdxs = []int32{
-	1, // 0: wallet.Wallet.Deposit:input_type -> wallet.Amount
-	1, // 1: wallet.Wallet.Spend:input_type -> wallet.Amount
-	4, // 2: wallet.Wallet.Withdraw:input_type -> wallet.Payment
-	6, // 3: wallet.Wallet.Subscribe:input_type -> wallet.Plan
-	2, // 4: wallet.Wallet.Get:input_type -> wallet.GetRequest
-	0, // 5: wallet.Wallet.Deposit:output_type -> wallet.Account
-	0, // 6: wallet.Wallet.Spend:output_type -> wallet.Account
-	0, // 7: wallet.Wallet.Withdraw:output_type -> wallet.Account
-	6, // 8: wallet.Wallet.Subscribe:output_type -> wallet.Plan
-	0, // 9: wallet.Wallet.Get:output_type -> wallet.Account
-	5, // [5:10] is the sub-list for method output_type
-	0, // [0:5] is the sub-list for method input_type
-	0, // [0:0] is the sub-list for extension type_name
-	0, // [0:0] is the sub-list for extension extendee
-	0, // [0:0] is the sub-list for field type_name
+	4,  // 0: wallet.Bill.payment:type_name -> wallet.Payment
+	11, // 1: wallet.Bill.deadline:type_name -> google.protobuf.Timestamp
+	11, // 2: wallet.Plan.first:type_name -> google.protobuf.Timestamp
+	1,  // 3: wallet.Wallet.Deposit:input_type -> wallet.Amount
+	1,  // 4: wallet.Wallet.Spend:input_type -> wallet.Amount
+	4,  // 5: wallet.Wallet.Withdraw:input_type -> wallet.Payment
+	7,  // 6: wallet.Wallet.Subscribe:input_type -> wallet.Plan
+	6,  // 7: wallet.Wallet.PayBill:input_type -> wallet.Bill
+	8,  // 8: wallet.Wallet.SetContact:input_type -> wallet.Contact
+	9,  // 9: wallet.Wallet.EraseContact:input_type -> wallet.EraseContactRequest
+	2,  // 10: wallet.Wallet.Get:input_type -> wallet.GetRequest
+	0,  // 11: wallet.Wallet.Deposit:output_type -> wallet.Account
+	0,  // 12: wallet.Wallet.Spend:output_type -> wallet.Account
+	0,  // 13: wallet.Wallet.Withdraw:output_type -> wallet.Account
+	7,  // 14: wallet.Wallet.Subscribe:output_type -> wallet.Plan
+	0,  // 15: wallet.Wallet.PayBill:output_type -> wallet.Account
+	12, // 16: wallet.Wallet.SetContact:output_type -> google.protobuf.Empty
+	12, // 17: wallet.Wallet.EraseContact:output_type -> google.protobuf.Empty
+	0,  // 18: wallet.Wallet.Get:output_type -> wallet.Account
+	11, // [11:19] is the sub-list for method output_type
+	3,  // [3:11] is the sub-list for method input_type
+	3,  // [3:3] is the sub-list for extension type_name
+	3,  // [3:3] is the sub-list for extension extendee
+	0,  // [0:3] is the sub-list for field type_name
 }
 
 func init() { file_walletpb_wallet_proto_init() }
@@ -487,7 +753,7 @@ func file_walletpb_wallet_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_walletpb_wallet_proto_rawDesc), len(file_walletpb_wallet_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   7,
+			NumMessages:   11,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

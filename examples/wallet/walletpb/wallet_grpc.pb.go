@@ -11,6 +11,7 @@ import (
 	grpc "google.golang.org/grpc"
 	codes "google.golang.org/grpc/codes"
 	status "google.golang.org/grpc/status"
+	emptypb "google.golang.org/protobuf/types/known/emptypb"
 )
 
 // This is a compile-time assertion to ensure that this generated file
@@ -19,11 +20,14 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Wallet_Deposit_FullMethodName   = "/wallet.Wallet/Deposit"
-	Wallet_Spend_FullMethodName     = "/wallet.Wallet/Spend"
-	Wallet_Withdraw_FullMethodName  = "/wallet.Wallet/Withdraw"
-	Wallet_Subscribe_FullMethodName = "/wallet.Wallet/Subscribe"
-	Wallet_Get_FullMethodName       = "/wallet.Wallet/Get"
+	Wallet_Deposit_FullMethodName      = "/wallet.Wallet/Deposit"
+	Wallet_Spend_FullMethodName        = "/wallet.Wallet/Spend"
+	Wallet_Withdraw_FullMethodName     = "/wallet.Wallet/Withdraw"
+	Wallet_Subscribe_FullMethodName    = "/wallet.Wallet/Subscribe"
+	Wallet_PayBill_FullMethodName      = "/wallet.Wallet/PayBill"
+	Wallet_SetContact_FullMethodName   = "/wallet.Wallet/SetContact"
+	Wallet_EraseContact_FullMethodName = "/wallet.Wallet/EraseContact"
+	Wallet_Get_FullMethodName          = "/wallet.Wallet/Get"
 )
 
 // WalletClient is the client API for Wallet service.
@@ -40,6 +44,12 @@ type WalletClient interface {
 	Withdraw(ctx context.Context, in *Payment, opts ...grpc.CallOption) (*Account, error)
 	// Subscribe charges the owner's card every month, starting now, and adds to the balance.
 	Subscribe(ctx context.Context, in *Plan, opts ...grpc.CallOption) (*Plan, error)
+	// PayBill is like Withdraw, but gives up at the bill's deadline. It then refunds nothing.
+	PayBill(ctx context.Context, in *Bill, opts ...grpc.CallOption) (*Account, error)
+	// SetContact stores the owner's address, and copies it to the customer database.
+	SetContact(ctx context.Context, in *Contact, opts ...grpc.CallOption) (*emptypb.Empty, error)
+	// EraseContact deletes the owner's address, here and in the customer database.
+	EraseContact(ctx context.Context, in *EraseContactRequest, opts ...grpc.CallOption) (*emptypb.Empty, error)
 	// Get returns the balance.
 	Get(ctx context.Context, in *GetRequest, opts ...grpc.CallOption) (*Account, error)
 }
@@ -92,6 +102,36 @@ func (c *walletClient) Subscribe(ctx context.Context, in *Plan, opts ...grpc.Cal
 	return out, nil
 }
 
+func (c *walletClient) PayBill(ctx context.Context, in *Bill, opts ...grpc.CallOption) (*Account, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(Account)
+	err := c.cc.Invoke(ctx, Wallet_PayBill_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *walletClient) SetContact(ctx context.Context, in *Contact, opts ...grpc.CallOption) (*emptypb.Empty, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(emptypb.Empty)
+	err := c.cc.Invoke(ctx, Wallet_SetContact_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *walletClient) EraseContact(ctx context.Context, in *EraseContactRequest, opts ...grpc.CallOption) (*emptypb.Empty, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(emptypb.Empty)
+	err := c.cc.Invoke(ctx, Wallet_EraseContact_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *walletClient) Get(ctx context.Context, in *GetRequest, opts ...grpc.CallOption) (*Account, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(Account)
@@ -116,6 +156,12 @@ type WalletServer interface {
 	Withdraw(context.Context, *Payment) (*Account, error)
 	// Subscribe charges the owner's card every month, starting now, and adds to the balance.
 	Subscribe(context.Context, *Plan) (*Plan, error)
+	// PayBill is like Withdraw, but gives up at the bill's deadline. It then refunds nothing.
+	PayBill(context.Context, *Bill) (*Account, error)
+	// SetContact stores the owner's address, and copies it to the customer database.
+	SetContact(context.Context, *Contact) (*emptypb.Empty, error)
+	// EraseContact deletes the owner's address, here and in the customer database.
+	EraseContact(context.Context, *EraseContactRequest) (*emptypb.Empty, error)
 	// Get returns the balance.
 	Get(context.Context, *GetRequest) (*Account, error)
 	mustEmbedUnimplementedWalletServer()
@@ -139,6 +185,15 @@ func (UnimplementedWalletServer) Withdraw(context.Context, *Payment) (*Account, 
 }
 func (UnimplementedWalletServer) Subscribe(context.Context, *Plan) (*Plan, error) {
 	return nil, status.Error(codes.Unimplemented, "method Subscribe not implemented")
+}
+func (UnimplementedWalletServer) PayBill(context.Context, *Bill) (*Account, error) {
+	return nil, status.Error(codes.Unimplemented, "method PayBill not implemented")
+}
+func (UnimplementedWalletServer) SetContact(context.Context, *Contact) (*emptypb.Empty, error) {
+	return nil, status.Error(codes.Unimplemented, "method SetContact not implemented")
+}
+func (UnimplementedWalletServer) EraseContact(context.Context, *EraseContactRequest) (*emptypb.Empty, error) {
+	return nil, status.Error(codes.Unimplemented, "method EraseContact not implemented")
 }
 func (UnimplementedWalletServer) Get(context.Context, *GetRequest) (*Account, error) {
 	return nil, status.Error(codes.Unimplemented, "method Get not implemented")
@@ -236,6 +291,60 @@ func _Wallet_Subscribe_Handler(srv interface{}, ctx context.Context, dec func(in
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Wallet_PayBill_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(Bill)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(WalletServer).PayBill(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Wallet_PayBill_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(WalletServer).PayBill(ctx, req.(*Bill))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Wallet_SetContact_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(Contact)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(WalletServer).SetContact(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Wallet_SetContact_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(WalletServer).SetContact(ctx, req.(*Contact))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Wallet_EraseContact_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(EraseContactRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(WalletServer).EraseContact(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Wallet_EraseContact_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(WalletServer).EraseContact(ctx, req.(*EraseContactRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Wallet_Get_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(GetRequest)
 	if err := dec(in); err != nil {
@@ -276,6 +385,18 @@ var Wallet_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Subscribe",
 			Handler:    _Wallet_Subscribe_Handler,
+		},
+		{
+			MethodName: "PayBill",
+			Handler:    _Wallet_PayBill_Handler,
+		},
+		{
+			MethodName: "SetContact",
+			Handler:    _Wallet_SetContact_Handler,
+		},
+		{
+			MethodName: "EraseContact",
+			Handler:    _Wallet_EraseContact_Handler,
 		},
 		{
 			MethodName: "Get",
