@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"sync"
 	"time"
 
 	"github.com/grpc-ecosystem/go-grpc-middleware/v2/testing/testpb"
@@ -17,44 +18,64 @@ import (
 	"github.com/understudy-rpc/understudy/replica"
 )
 
-var payout = understudy.NewTask[*wrapperspb.Int64Value, *wrapperspb.StringValue]("payout", 48*time.Hour)
+var (
+	payout   = understudy.NewTask[*wrapperspb.Int64Value, *wrapperspb.StringValue]("payout", 48*time.Hour)
+	receipts = understudy.NewTable[*wrapperspb.StringValue]("receipts")
+)
 
 // The provider pays, but its first answer is lost. The retry has the same key, so it pays once.
 func ExampleTask() {
-	paid := map[string]bool{} // the provider's memory
+	var paid sync.Map // the provider's memory
 	pay := func(_ context.Context, key string, cents *wrapperspb.Int64Value) (*wrapperspb.StringValue, error) {
-		if !paid[key] {
-			paid[key] = true
+		if _, isRepeated := paid.LoadOrStore(key, true); !isRepeated {
 			fmt.Println("paid", cents.Value)
 			return nil, errors.New("connection reset")
 		}
 		return wrapperspb.String("receipt 7"), nil
 	}
-
-	recorded := make(chan string)
-	record := func(_ context.Context, key understudy.Path, _ *wrapperspb.Int64Value, r *wrapperspb.StringValue) error {
-		recorded <- fmt.Sprint(key, ": ", r.Value) // only for this example: a handler must not block
+	record := func(ctx context.Context, id understudy.Path, _ *wrapperspb.Int64Value, r *wrapperspb.StringValue) error {
+		receipts.Put(ctx, id, r)
 		return nil
 	}
 
-	withdraw := func(_ any, ctx context.Context, req *testpb.PingRequest) (*testpb.PingResponse, error) {
-		payout.Start(ctx, understudy.Key("ada", req.Value), wrapperspb.Int64(100))
-		return new(testpb.PingResponse), nil
+	withdraw := func(_ any, ctx context.Context, id *wrapperspb.StringValue) (*wrapperspb.StringValue, error) {
+		payout.Start(ctx, understudy.Key("ada", id.Value), wrapperspb.Int64(100))
+		return wrapperspb.String("started"), nil
 	}
-	desc := testservice.Describe(testpb.TestService_ServiceDesc.ServiceName, testservice.Unary("Ping", withdraw))
-	g := group{etcd: memory.NewStore(),
-		register: func(s grpc.ServiceRegistrar) { s.RegisterService(&desc, struct{}{}) }}
-	stop := g.joinWith("alone", replica.Tables(payout.Handle(pay, record)))
-	conn := g.dial()
+	awaitReceipt := func(_ any, ctx context.Context, id *wrapperspb.StringValue) (*wrapperspb.StringValue, error) {
+		if receipt, ok := receipts.Get(ctx, understudy.Key("ada", id.Value)); ok {
+			return receipt, nil
+		}
+		return nil, understudy.RetryOnChange(nil, time.Minute)
+	}
+	call, stop := serveMethods(replica.Tables(receipts, payout.Handle(pay, record)),
+		testservice.Unary("Withdraw", withdraw), testservice.Unary("AwaitReceipt", awaitReceipt))
 	defer stop()
-	defer conn.Close()
 
-	_, err := testpb.NewTestServiceClient(conn).Ping(context.Background(), &testpb.PingRequest{Value: "order-1"})
-	must(err)
-	fmt.Println(<-recorded)
+	call("Withdraw", "order-1")
+	fmt.Println(call("AwaitReceipt", "order-1"))
 	// Output:
 	// paid 100
-	// ada/order-1: receipt 7
+	// receipt 7
+}
+
+// serveMethods starts one replica of a service whose requests and replies are strings.
+func serveMethods(kind replica.Kind, methods ...testservice.Method) (call func(method, in string) string, stop func()) {
+	desc := testservice.Describe("example.Service", methods...)
+	g := group{etcd: memory.NewStore(),
+		register: func(s grpc.ServiceRegistrar) { s.RegisterService(&desc, struct{}{}) }}
+	stopReplica := g.joinWith("alone", kind)
+	conn := g.dial()
+
+	call = func(method, in string) string {
+		out := new(wrapperspb.StringValue)
+		must(conn.Invoke(context.Background(), "/example.Service/"+method, wrapperspb.String(in), out))
+		return out.Value
+	}
+	return call, func() {
+		must(conn.Close())
+		stopReplica()
+	}
 }
 
 var (
@@ -62,34 +83,32 @@ var (
 	holdEnd = understudy.NewTimer("hold-end")
 )
 
-// A seat is freed unless its holder pays in time.
+// A seat is freed when its hold ends.
 func ExampleTimer() {
-	freed := make(chan string)
 	free := func(ctx context.Context, seat understudy.Path) error {
 		holds.Delete(ctx, seat)
-		freed <- understudy.SplitKey(seat)[0] // only for this example: a handler must not block
 		return nil
 	}
-	hold := func(_ any, ctx context.Context, _ *testpb.PingRequest) (*testpb.PingResponse, error) {
-		for _, seat := range []string{"1A", "1B"} {
-			holds.Put(ctx, understudy.Key(seat), wrapperspb.String("ada"))
-			holdEnd.Set(ctx, understudy.Key(seat), understudy.Now(ctx).Add(10*time.Millisecond))
-		}
-		holdEnd.Cancel(ctx, understudy.Key("1A")) // paid
-		return new(testpb.PingResponse), nil
+	hold := func(_ any, ctx context.Context, seat *wrapperspb.StringValue) (*wrapperspb.StringValue, error) {
+		holds.Put(ctx, understudy.Key(seat.Value), wrapperspb.String("ada"))
+		holdEnd.Set(ctx, understudy.Key(seat.Value), understudy.Now(ctx).Add(10*time.Millisecond))
+		return wrapperspb.String("held"), nil
 	}
-	desc := testservice.Describe(testpb.TestService_ServiceDesc.ServiceName, testservice.Unary("Ping", hold))
-	g := group{etcd: memory.NewStore(),
-		register: func(s grpc.ServiceRegistrar) { s.RegisterService(&desc, struct{}{}) }}
-	stop := g.joinWith("alone", replica.Tables(holds, holdEnd.Handle(free)))
-	conn := g.dial()
+	awaitFree := func(_ any, ctx context.Context, seat *wrapperspb.StringValue) (*wrapperspb.StringValue, error) {
+		if _, isHeld := holds.Get(ctx, understudy.Key(seat.Value)); isHeld {
+			return nil, understudy.RetryOnChange(nil, time.Minute)
+		}
+		return wrapperspb.String("free"), nil
+	}
+	call, stop := serveMethods(replica.Tables(holds, holdEnd.Handle(free)),
+		testservice.Unary("Hold", hold), testservice.Unary("AwaitFree", awaitFree))
 	defer stop()
-	defer conn.Close()
 
-	_, err := testpb.NewTestServiceClient(conn).Ping(context.Background(), new(testpb.PingRequest))
-	must(err)
-	fmt.Println("freed", <-freed)
-	// Output: freed 1B
+	fmt.Println(call("Hold", "1B"))
+	fmt.Println(call("AwaitFree", "1B"))
+	// Output:
+	// held
+	// free
 }
 
 // A handler's call to a one-way method enters a replicated outbox. The handler does not wait, and
