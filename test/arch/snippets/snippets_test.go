@@ -37,10 +37,11 @@ var locals = map[string]string{
 	"timers.md":             "var scheduler pb.Client",
 }
 
-// executed lists the pages whose blocks, up to a heading, are excerpts of an example. The example's
-// tests execute them.
-var executed = map[string]struct{ dir, until string }{
-	"side-effects.md": {"examples/wallet", "\n## 4. "},
+// executed has the directory of an example for each page whose blocks are excerpts of it. The
+// example's tests execute them.
+var executed = map[string]string{
+	"tasks.md":        "examples/wallet",
+	"task-recipes.md": "examples/wallet",
 }
 
 var (
@@ -126,15 +127,15 @@ type checker struct {
 	pb       *types.Package
 	reader   *ast.File
 	imports  string            // the import declaration of reader
-	examples map[string]string // the source of each directory in executed
+	examples map[string]string // the example's source for each page in executed
 }
 
 func newChecker(t *testing.T) *checker {
 	c := &checker{files: token.NewFileSet(), examples: map[string]string{}}
-	for _, excerpts := range executed {
-		names, _ := filepath.Glob(root + excerpts.dir + "/*.go") // the pattern is valid
+	for page, dir := range executed {
+		names, _ := filepath.Glob(root + dir + "/*.go") // the pattern is valid
 		for _, name := range names {
-			c.examples[excerpts.dir] += readFile(t, name)
+			c.examples[page] += readFile(t, name)
 		}
 	}
 
@@ -210,9 +211,9 @@ func (c *checker) checkPage(page, text string) (errs []error) {
 		}
 
 		line := strings.Count(text[:match[4]], "\n") + 1
-		if excerpts, ok := executed[filepath.Base(page)]; ok && !strings.Contains(text[:match[4]], excerpts.until) {
-			if !isExcerpt(code, c.examples[excerpts.dir]) {
-				errs = append(errs, fmt.Errorf("%s:%d: the block is no excerpt of %s", page, line, excerpts.dir))
+		if dir, ok := executed[filepath.Base(page)]; ok {
+			if !isExcerpt(code, c.examples[filepath.Base(page)]) {
+				errs = append(errs, fmt.Errorf("%s:%d: the block is no excerpt of %s", page, line, dir))
 			}
 			continue
 		}
@@ -222,7 +223,10 @@ func (c *checker) checkPage(page, text string) (errs []error) {
 }
 
 // isExcerpt reports whether each paragraph of code consists of lines of source, in their order.
+// It ignores the indentation.
 func isExcerpt(code, source string) bool {
+	code = strings.ReplaceAll(code, "\t", "")
+	source = strings.ReplaceAll(source, "\t", "")
 	for paragraph := range strings.SplitSeq(code, "\n\n") {
 		rest := strings.Split(source, "\n")
 		for line := range strings.SplitSeq(strings.TrimSuffix(paragraph, "\n"), "\n") {
