@@ -16,7 +16,8 @@ func newFinalizeUpgrade(flags *globalFlags) *cobra.Command {
 		Short: "Activate the new protocol version after a library upgrade",
 		Long: `finalize-upgrade activates the next protocol version after a library upgrade. Until then, upgraded
 replicas and clients use the old protocol, so both library versions work together. The change takes
-effect through a handover to another in-sync replica, and no call fails. It cannot be undone.
+effect through a handover, if the primary has an in-sync backup, and no call fails. It cannot be
+undone. If the upgrade has skipped releases, repeat the command until it reports the newest protocol.
 
 The command fails while a replica runs the old version. Old clients keep working, unless the release
 also has a new client protocol; its changelog and the status command report that. The command then

@@ -36,7 +36,15 @@ func (s *server) Handover(ctx context.Context, req *pb.HandoverRequest) (*pb.Han
 			raise.Durability = record.QuorumSynced
 		}
 	}
-	if err := s.node.Handover(ctx, req.GetTo(), raise); err != nil {
+
+	var err error
+	onlyUpgrades := raise.Protocol != 0 && raise == election.Group{Protocol: raise.Protocol} && req.GetTo() == ""
+	if onlyUpgrades {
+		err = s.node.Upgrade(ctx, raise.Protocol)
+	} else {
+		err = s.node.Handover(ctx, req.GetTo(), raise)
+	}
+	if err != nil {
 		return nil, toStatus(ctx, err)
 	}
 	now := s.node.Status()

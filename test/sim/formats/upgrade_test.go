@@ -7,6 +7,8 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"strings"
+	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -18,6 +20,7 @@ import (
 
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/format"
 	"github.com/understudy-rpc/understudy/internal/restore"
 	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
 	"github.com/understudy-rpc/understudy/internal/turn"
@@ -424,4 +427,105 @@ func TestCallsWithoutAnEntryHaveAProtocol(t *testing.T) {
 			t.Errorf("the read-only stream has protocol %s, want 8", reply.Value)
 		}
 	})
+}
+
+func TestOnlyReplicaActivatesWhileItServes(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		useBuild(t, 8)
+		d := newDisks(t)
+		c := understudytest.New(t, 1, registerStamper, append(keyedStamper(), d.option())...)
+		conn := c.Dial("client")
+		wantReply(t.Context(), t, conn, stamperStamp, "k", "8")
+		if err := finalize(t, c, 9); err == nil {
+			t.Error("a replica has activated a protocol that it lacks")
+		}
+
+		useBuild(t, 9)
+		c.Stop(0)
+		c.Start(0)
+		c.Primary()
+
+		// Each reply has the protocols of all calls so far, so the replay must repeat every one.
+		var last string
+		var load sync.WaitGroup
+		load.Go(func() {
+			for !strings.HasSuffix(last, "99") && len(last) < 1000 {
+				reply := new(text)
+				if err := conn.Invoke(t.Context(), stamperStamp, wrapperspb.String("k"), reply); err != nil {
+					t.Error(err)
+					return
+				}
+				last = reply.Value
+			}
+		})
+		check(t, finalize(t, c, 9))
+		load.Wait()
+
+		killWithDisks(c, d, 0)
+		c.Start(0)
+		wantReply(t.Context(), t, conn, stamperStamp, "k", last+"9")
+		for range 2 {
+			c.Start(c.AddReplica())
+		}
+		wantNoMismatch(t, c)
+	})
+}
+
+func TestStoppedGroupSkipsReleases(t *testing.T) {
+	for name, stop := range map[string]func(*understudytest.Cluster, disks){
+		"crash": func(c *understudytest.Cluster, d disks) { killWithDisks(c, d, 0, 1, 2) },
+		"graceful stop": func(c *understudytest.Cluster, _ disks) {
+			for i := range 3 {
+				c.Stop(i)
+			}
+		},
+	} {
+		t.Run(name, func(t *testing.T) { synctest.Test(t, func(t *testing.T) { skipReleases(t, stop) }) })
+	}
+}
+
+func skipReleases(t *testing.T, stop func(*understudytest.Cluster, disks)) {
+	useBuild(t, 2)
+	d := newDisks(t)
+	c := understudytest.New(t, 3, registerStamper, append(keyedStamper(), d.option())...)
+	conn := c.Dial("client")
+	wantRefusal := func(build uint32) {
+		t.Helper()
+		previous := wire.Protocol
+		backup := (c.Primary() + 1) % 3
+		c.Stop(backup)
+		useBuild(t, build)
+		c.Start(backup)
+		if err := c.AwaitExit(backup); err == nil || !strings.Contains(err.Error(), "stop all replicas") {
+			t.Errorf("beside build %d, build %d has exited with %v, want a refusal", previous, build, err)
+		}
+
+		useBuild(t, previous)
+		c.Start(backup)
+		c.AwaitInSync(3)
+	}
+	wantRefusal(5)
+	wantReply(t.Context(), t, conn, stamperStamp, "k", "2")
+
+	stop(c, d)
+	time.Sleep(time.Minute) // until the registrations have expired
+	useBuild(t, 5)
+	for i := range 3 {
+		c.Start(i)
+	}
+	c.AwaitInSync(3)
+	conn = c.Dial("later")
+	wantReply(t.Context(), t, conn, stamperStamp, "k", "22")
+	wantRefusal(2)
+
+	for protocol := uint32(3); protocol <= 5; protocol++ {
+		check(t, finalize(t, c, protocol))
+	}
+	wantReply(t.Context(), t, conn, stamperStamp, "k", "225")
+	wantNoMismatch(t, c)
+}
+
+func TestGoldenFilesAreReadableAfterSeveralReleases(t *testing.T) {
+	useBuild(t, wire.Protocol+2)
+	checkGolden(t, goldenDir(format.FirstProtocol))
 }

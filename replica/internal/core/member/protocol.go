@@ -4,13 +4,14 @@ import (
 	"fmt"
 
 	"google.golang.org/grpc/codes"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
 // protocol returns the protocol in the group's record, which every replica must support, or 0
-// before the member has a group. It changes only between epochs.
+// before the member has a group. It changes between epochs, or before Primary.Activate.
 //
 // Each replica learns of a change at another moment, so what an entry does must not depend on it;
 // see executor.Machine.Protocol.
@@ -45,23 +46,54 @@ func (pr *Primary) activateProtocol() error {
 	return err
 }
 
+// Activate is like activateProtocol for a serving primary that has raised the protocol in the
+// group's record. It returns once the entry is stable.
+func (pr *Primary) Activate(protocol uint32) error {
+	m := pr.m
+	m.mu.Lock()
+	m.adoptProtocol(protocol)
+	pr.start = proto.CloneOf(pr.start) // the streams may be marshalling the original
+	pr.start.Protocol = m.protocol()
+	pr.start.ClientProtocol = m.clientProtocol()
+	err := pr.activateProtocol()
+	last := pr.state.Last()
+	m.mu.Unlock()
+
+	if err != nil {
+		return err
+	}
+	return pr.AwaitStable(pr.Ctx, last)
+}
+
 // CheckClientProtocol rejects a client that does not support the group's client protocol, given the
 // newest version that it supports.
 func (cm *common) CheckClientProtocol(newest uint32) error {
-	return checkSupport("the client", "client protocol", newest, cm.clientProtocol())
-}
-
-// checkBackupProtocol is like CheckClientProtocol for a backup and the group's protocol.
-func (cm *common) checkBackupProtocol(newest uint32) error {
-	return checkSupport("the backup", "protocol", newest, cm.protocol())
-}
-
-// checkSupport returns an error unless subject, whose latest version of the named protocol is
-// newest, supports the group's active version. An active version of 0 is not checked.
-func checkSupport(subject, name string, newest, active uint32) error {
+	active := cm.clientProtocol()
 	if active == 0 || wire.Supports(newest, active) {
 		return nil
 	}
+	return errUnsupported("the client", "client protocol", newest, active)
+}
+
+// checkBackupProtocol rejects a backup that cannot work with the group's protocol or with this
+// build, given the newest protocol that it supports.
+func (cm *common) checkBackupProtocol(newest uint32) error {
+	active := cm.protocol()
+	own := cm.Executor.App().NewestProtocol
+	switch {
+	case active == 0: // the group is not known yet
+		return nil
+	case !wire.CanRun(newest, active):
+		return errUnsupported("the backup", "protocol", newest, active)
+	case !wire.AreAdjacent(newest, own):
+		return &RejectedError{Reason: pb.RejectReason_REJECT_REASON_PROTOCOL, Code: codes.FailedPrecondition,
+			Text: "understudy: " + wire.DescribeDistant("the backup", newest, "the primary", own)}
+	}
+	return nil
+}
+
+// errUnsupported rejects subject, whose latest version of the named protocol is newest.
+func errUnsupported(subject, name string, newest, active uint32) error {
 	return &RejectedError{Reason: pb.RejectReason_REJECT_REASON_PROTOCOL, Code: codes.FailedPrecondition,
 		Text: fmt.Sprintf("understudy: the group's %s is %d, but %s supports %s", name, active, subject,
 			wire.DescribeUnsupported(newest, active))}
