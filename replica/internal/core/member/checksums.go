@@ -42,8 +42,8 @@ func (cm *common) compactChecksums(k orderstate.OrderNum) {
 // also records which release of the service accepted which entries.
 func (cm *common) storeChecksums(c *pb.Checksums, limit orderstate.OrderNum) {
 	for _, r := range c.GetReleases() {
-		cm.replay.AddRelease(
-			verify.Release{First: orderstate.OrderNum(r.GetFirst()), Build: r.GetBuild(), Version: r.GetVersion()})
+		cm.replay.AddRelease(verify.Release{First: orderstate.OrderNum(r.GetFirst()), Build: r.GetBuild(),
+			Version: r.GetVersion(), Library: r.GetLibrary()})
 	}
 	if first, values := orderstate.OrderNum(c.GetFirst()), c.GetValues(); first > 0 && first <= limit {
 		values = values[:min(uint64(len(values)), uint64(limit-first)+1)]
@@ -65,7 +65,7 @@ func (cm *common) nextChecksums(after, upTo orderstate.OrderNum) *pb.Checksums {
 // releases returns the wire form of the known releases.
 func (cm *common) releases() (all []*pb.Release) {
 	for _, r := range cm.replay.Releases() {
-		all = append(all, &pb.Release{First: uint64(r.First), Build: r.Build, Version: r.Version})
+		all = append(all, &pb.Release{First: uint64(r.First), Build: r.Build, Version: r.Version, Library: r.Library})
 	}
 	return all
 }

@@ -31,6 +31,7 @@ type Config struct {
 	PeerAddr        string                     // address that other replicas dial
 	Versions        string                     // service versions; see election.Replica
 	Build           uint64                     // identifies the binary; 0 if unknown
+	Library         string                     // the version of Understudy
 	MaxRequest      int                        // the server's request size limit in bytes; 0 if unknown
 	Metadata        []string                   // keys that handlers may read
 	CheckCompatible func(election.State) error // returns an error if this replica cannot join the group

@@ -12,6 +12,7 @@ type Release struct {
 	First   orderstate.OrderNum
 	Build   uint64
 	Version string
+	Library string // the version of Understudy
 }
 
 // maxReleases is the number of changes of release that a replica remembers.
@@ -20,7 +21,8 @@ const maxReleases = 16
 // Replay judges replayed entries. It and the ChecksumLog describe the primaries' execution, never
 // this replica's replay, so a faulty release cannot vouch for itself.
 type Replay struct {
-	Build uint64 // this replica's
+	Build   uint64 // this replica's
+	Library string // likewise
 
 	releases []Release        // ascending by first entry
 	epoch    orderstate.Epoch // the newest epoch whose start Supersede has seen
@@ -137,7 +139,14 @@ func (p *Replay) Judge(r Replayed) (v Verdict, reordered bool) {
 		return Verdict{}, true
 	}
 
-	return r.mismatchVerdict(what, release, other), false
+	v = r.mismatchVerdict(what, release, other)
+
+	// The handlers may be correct. A graceful stop leaves a checkpoint, and nothing to replay.
+	if other && r.FromJournal && release.Library != p.Library {
+		v.Mismatch.Detail += "; the entry was logged with another version of Understudy; " +
+			"start that build again, stop it gracefully, and then upgrade"
+	}
+	return v, false
 }
 
 // mismatchVerdict returns the verdict on an entry whose replay differs from the primary's execution
