@@ -6,17 +6,17 @@ import (
 )
 
 const (
-	// drainTimeout limits how long a planned change of the primary waits for the running tasks. No
-	// task starts meanwhile, so a receiver that hangs delays all others by this much.
-	drainTimeout      = 5 * time.Second
+	// taskDrainTimeout limits how long a planned change of the primary waits for the running tasks.
+	// No task starts meanwhile, so a receiver that hangs delays all others by this much.
+	taskDrainTimeout  = 5 * time.Second
 	drainPollInterval = 10 * time.Millisecond
 )
 
 // Drain starts no task until resume is called, and waits until the log has the outcomes of the
 // running ones, which a successor would otherwise repeat. Calls and timers continue.
 //
-// It waits for at most drainTimeout, and for at most half of the time that ctx has beyond reserve.
-// It does nothing unless this replica is the primary.
+// It waits for at most taskDrainTimeout, and for at most half of the time that ctx has beyond
+// reserve. It does nothing unless this replica is the primary.
 func (d *Duty) Drain(ctx context.Context, reserve time.Duration) (resume func()) {
 	s := d.current()
 	if s == nil {
@@ -24,7 +24,7 @@ func (d *Duty) Drain(ctx context.Context, reserve time.Duration) (resume func())
 	}
 	s.addDrains(1)
 
-	timeout := drainTimeout
+	timeout := taskDrainTimeout
 	if deadline, ok := ctx.Deadline(); ok {
 		timeout = min(timeout, (time.Until(deadline)-reserve)/2)
 	}
