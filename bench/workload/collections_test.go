@@ -12,12 +12,13 @@ func TestCollections(t *testing.T) {
 	if testing.Short() {
 		t.Skip("starts etcd and six processes")
 	}
+	t.Setenv("BASE", "")
 	var out strings.Builder
 	err := Collections([]string{"-workers", "10", "-timers", "2000", "-calls", "200"}, &out, io.Discard)
 	want := regexp.MustCompile(`^enqueue_cpu_x_no_waiters=[.\d]+\nhandler_runs_per_job=[.\d]+\n` +
 		`call_cpu_x_no_timers=[.\d]+\ntimers_held=2000\nindex_cpu_x_no_index=[.\d]+\npop_loop_x_one_scan=[.\d]+\n` +
 		`entries_per_lock_grant=[.\d]+\ntask_write_p99_x_side_effect=[.\d]+\ntasks_per_second=\d+\n` +
-		`bytes_per_pending_task=\d+\nbytes_per_ended_task=\d+\n$`)
+		`bytes_per_pending_task=\d+\nbytes_per_ended_task=\d+\ntask_burst_p99_x_rest=[.\d]+\n$`)
 	if err != nil || !want.MatchString(out.String()) {
 		t.Errorf("got %q, %v; want all figures", out.String(), err)
 	}
