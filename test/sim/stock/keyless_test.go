@@ -1,8 +1,12 @@
 package stock
 
 import (
+	"context"
 	"testing"
 	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
 
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/replica"
@@ -72,5 +76,18 @@ func TestIdempotentMethodNeedsNoKeyButHonorsOne(t *testing.T) {
 		expect(t, exchange(open(t, conn, "/stock.Ledger/AddEach", marks...), "b"), "2")
 		expect(t, call(conn, "Add", "c", key, "k"), "3")
 		expect(t, call(conn, "Add", "c", key, "k"), "3")
+	})
+}
+
+func TestInterceptorCannotHideTheMarkOfARetry(t *testing.T) {
+	run(t, func(t *testing.T) {
+		forget := func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
+			return next(metadata.NewIncomingContext(ctx, metadata.MD{}), req)
+		}
+		c := newLedgers(t, understudytest.ServerOptions(grpc.ChainUnaryInterceptor(forget)))
+		conn := c.DialStock("stock", []int{1})
+
+		expect(t, call(conn, "Add", "retry", wire.PreviousAttemptsKey, "1"), "Unknown")
+		expect(t, call(conn, "Add", "first"), "1")
 	})
 }
