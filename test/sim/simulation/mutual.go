@@ -176,6 +176,9 @@ func (r *run) receivesOneWay() bool {
 // newCluster starts a group of n replicas. A starting replica dials the other group's cluster, so
 // a first group that is called back has an empty cluster until the second group runs.
 func (r *run) newCluster(t testing.TB, n int, opts []understudytest.Option) *understudytest.Cluster {
+	if r.plan.StartsEarlier {
+		return r.newEarlierCluster(t, n, opts)
+	}
 	if r.plan.Mutual == nil {
 		return understudytest.New(t, n, r.register, opts...)
 	}

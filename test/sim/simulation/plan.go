@@ -99,6 +99,8 @@ type Plan struct {
 	Paced bool `json:",omitempty"`
 	// DialsSeeds makes most library clients find the group through its replicas; see run.dial.
 	DialsSeeds bool `json:",omitempty"`
+	// StartsEarlier gives the group the first protocol, until the fault activate raises it.
+	StartsEarlier bool `json:",omitempty"`
 }
 
 // Scope limits which hosts the faults affect, so that stricter guarantees can be checked.
@@ -163,6 +165,9 @@ func (p Plan) String() string {
 		p.HealAt, p.ThinkTime, p.QuietClient, p.MinInSync, p.ReadPct, p.Reader, p.StablePct, p.ShortDeadlinePct,
 		p.LargePct, p.IdleTime, p.Hostile,
 		p.StreamWorkers, p.SlowRecvPct, p.CancelPct, p.Passive, p.Disks)
+	if p.StartsEarlier {
+		b.WriteString("  starts with the first protocol\n")
+	}
 	if p.DialsSeeds {
 		b.WriteString("  clients dial seeds\n")
 	}
@@ -278,6 +283,7 @@ func Draw(seed uint64, live bool) Plan {
 	p.drawLoads()
 	p.drawArchive()
 	p.drawMutual()
+	p.drawActivation()
 	return p
 }
 
