@@ -4,7 +4,9 @@ import (
 	"bytes"
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
+	"io"
 	"log/slog"
 	"math/rand/v2"
 	"net/http"
@@ -14,6 +16,8 @@ import (
 	"testing/synctest"
 	"time"
 
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/understudy-rpc/understudy"
@@ -22,6 +26,7 @@ import (
 	"github.com/understudy-rpc/understudy/journal/archive"
 	"github.com/understudy-rpc/understudy/journal/archive/mirror"
 	"github.com/understudy-rpc/understudy/journal/disk"
+	adminpb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/understudytest"
 )
@@ -271,4 +276,43 @@ func TestErasedContactLeavesTheMirrorWithItsPendingTask(t *testing.T) {
 			t.Errorf("the database has stored %q, want %q", got, want)
 		}
 	})
+}
+
+func TestErasureCompletesAfterItsBlockedTaskIsDiscarded(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := newFixture(t, http.StatusBadRequest)
+		erase := &pb.EraseContactRequest{Account: "ada"}
+		f.must(f.client.SetContact(t.Context(), &pb.Contact{Account: "ada", Email: "ada@example.com"}))
+		if err := f.Advance(500 * time.Millisecond); err == nil {
+			t.Error("no attempt has failed")
+		}
+		f.must(f.client.EraseContact(t.Context(), erase))
+
+		f.discardPending("understudy.timer.contact-copy", "ada")
+		f.must(f.client.EraseContact(t.Context(), erase))
+		f.must(nil, f.Advance(10*time.Second))
+		f.want(1500, `/customers {"account":"ada","email":"ada@example.com"}`,
+			`/customers {"account":"ada","email":""}`)
+	})
+}
+
+// discardPending sends the request of "understudyctl dead-letters discard --pending".
+func (f *fixture) discardPending(table, key string) {
+	view := f.Cluster.View()
+	primary, _ := view.Replica(view.Primary.Name)
+	conn, err := grpc.NewClient("passthrough:///"+primary.PeerAddr,
+		grpc.WithContextDialer(f.Cluster.Network().Dialer("operator")),
+		grpc.WithTransportCredentials(insecure.NewCredentials()))
+	f.must(nil, err)
+	defer conn.Close()
+
+	letters, err := adminpb.NewAdminClient(conn).DeadLetters(f.t.Context(), &adminpb.DeadLettersRequest{
+		Group: f.Cluster.Group(), Table: table, Key: []byte(key),
+		Action: adminpb.DeadLetterAction_DEAD_LETTER_ACTION_DISCARD_PENDING,
+	})
+	f.must(nil, err)
+	f.must(letters.Recv())
+	if _, err := letters.Recv(); !errors.Is(err, io.EOF) {
+		f.t.Fatalf("after the first task: got %v, want the end", err)
+	}
 }
