@@ -10,6 +10,8 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
+func newEmptyQueue() *Queue { return NewQueue(tables.New(tables.NewCatalog()), nil, WindowLimits{}) }
+
 // timerRow returns the row of a timer whose handler holds one key.
 func timerRow(name, key, held string, dueUs int64) tables.Row {
 	timer := &pb.Timer{DueUs: dueUs, Keys: [][]byte{[]byte(held)}}
@@ -56,7 +58,7 @@ func distinctRows(name string, n int) (rows []tables.Row) {
 }
 
 func TestFullPoolDelaysOnlyItsDeclarationAndItsKeys(t *testing.T) {
-	q := NewQueue(tables.NewCatalog(), nil)
+	q := newEmptyQueue()
 	slow := distinctRows("slow", maxFiring+2)
 	addDue(q, slow...)
 	running := startAll(q)
@@ -73,7 +75,7 @@ func TestFullPoolDelaysOnlyItsDeclarationAndItsKeys(t *testing.T) {
 }
 
 func TestTimersThatWaitForKeysDelayNoneWhoseKeysAreFree(t *testing.T) {
-	q := NewQueue(tables.NewCatalog(), nil)
+	q := newEmptyQueue()
 	addDue(q, distinctRows("a", 2*maxFiring+1)...)
 	waiting := 0
 	for a := q.Start(); a != nil; a = q.Start() {
@@ -91,7 +93,7 @@ func TestTimersThatWaitForKeysDelayNoneWhoseKeysAreFree(t *testing.T) {
 }
 
 func TestFewTimersOfADeclarationCompeteForProcessors(t *testing.T) {
-	q := NewQueue(tables.NewCatalog(), nil)
+	q := newEmptyQueue()
 	addDue(q, distinctRows("a", 2*maxStarting)...)
 	var started []*Attempt
 	for a := q.Start(); a != nil; a = q.Start() {
@@ -103,7 +105,7 @@ func TestFewTimersOfADeclarationCompeteForProcessors(t *testing.T) {
 }
 
 func TestLaneKeepsItsOrderAndATimerThatIsSetAgain(t *testing.T) {
-	q := NewQueue(tables.NewCatalog(), nil)
+	q := newEmptyQueue()
 	first := timerRow("b", "first", "k", 1)
 	addDue(q, timerRow("a", "second", "k", 2), first)
 	fire := func(key string, o Outcome, meanwhile func()) {
@@ -136,7 +138,7 @@ func TestCostPerTimerIsLogarithmic(t *testing.T) {
 			}
 			allocations = testing.AllocsPerRun(1, func() {
 				comparisons = 0
-				q := newQueue(tables.NewCatalog(), nil, func(a, b Item) bool {
+				q := newQueue(tables.New(tables.NewCatalog()), nil, WindowLimits{}, func(a, b Item) bool {
 					comparisons++
 					return isEarlier(a, b)
 				})
@@ -147,8 +149,8 @@ func TestCostPerTimerIsLogarithmic(t *testing.T) {
 					q.Finish(a, Done)
 					q.Apply(deletion(a.Row))
 				}
-				if q.Pending != 0 {
-					t.Errorf("%d timers remain", q.Pending)
+				if q.Counts().Pending != 0 {
+					t.Errorf("%d timers remain", q.Counts().Pending)
 				}
 			})
 			return comparisons / float64(n), allocations / float64(n)
@@ -164,7 +166,7 @@ func TestCostPerTimerIsLogarithmic(t *testing.T) {
 }
 
 func TestCountsFollowATimerUntilItIsADeadLetter(t *testing.T) {
-	q := NewQueue(tables.NewCatalog(), nil)
+	q := newEmptyQueue()
 	row := timerRow("a", "k", "k", 0)
 	q.Apply(tables.Change{Row: row})
 
@@ -181,14 +183,14 @@ func TestCountsFollowATimerUntilItIsADeadLetter(t *testing.T) {
 		} else if attempts >= minFailingAttempts {
 			want.Failing = 1
 		}
-		if q.Counts != want {
-			t.Errorf("after %d attempts, the counts are %+v, want %+v", attempts, q.Counts, want)
+		if q.Counts() != want {
+			t.Errorf("after %d attempts, the counts are %+v, want %+v", attempts, q.Counts(), want)
 		}
 	}
 
 	q.Apply(deletion(row))
-	if q.Counts != (Counts{}) {
-		t.Errorf("without rows, the counts are %+v", q.Counts)
+	if q.Counts() != (Counts{}) {
+		t.Errorf("without rows, the counts are %+v", q.Counts())
 	}
 }
 
@@ -208,7 +210,7 @@ func TestRetriesAreSpreadOverOneMoreDelay(t *testing.T) {
 
 		var quarters [4]int
 		for i := range 400 {
-			q := NewQueue(tables.NewCatalog(), nil)
+			q := newEmptyQueue()
 			row := tables.Row{Table: tables.TimerTable("a"), Key: fmt.Sprint(i), Value: tables.EncodeTimer(timer)}
 			q.Apply(tables.Change{Row: row})
 
