@@ -97,12 +97,14 @@ func runReplica(name string) error {
 		}
 		opts = append(opts, replica.WithJournal(j))
 	}
-	r, err := replica.New(context.Background(), os.Getenv("REPLICA_TARGET"), replica.Tables(blobs, articles), opts...)
+	tables := replica.Tables(blobs, articles, payout)
+	r, err := replica.New(context.Background(), os.Getenv("REPLICA_TARGET"), tables, opts...)
 	if err != nil {
 		return err
 	}
 	s := grpc.NewServer(interceptor.ServerOptions(r)...)
 	r.Registrar(s).RegisterService(&blobsDesc, struct{}{})
+	r.Registrar(s).RegisterService(&ttlsDesc, struct{}{})
 	newspb.RegisterNewsServer(r.Registrar(s), news{})
 	return r.Serve(context.Background(), s, lis)
 }
@@ -222,20 +224,31 @@ func (g *group) call(method string, key int64, values []string) error {
 	return g.conn.Invoke(ctx, method, &request{Name: fmt.Sprint(key), Oneofs: values}, new(emptypb.Empty))
 }
 
-// fill writes new keys from 16 goroutines until each was refused 20 times, and counts successes.
-func (g *group) fill(next *atomic.Int64, values []string) int64 {
+func isOverQuota(err error) bool {
+	return err != nil && strings.Contains(err.Error(), "state quota exceeded")
+}
+
+// isTemporary reports whether err is due to overload, or to too few replicas.
+func isTemporary(err error) bool {
+	return status.Code(err) == codes.ResourceExhausted || status.Code(err) == codes.Unavailable
+}
+
+func (g *group) fill(next *atomic.Int64, values []string) int64 { return g.fillWith(put, next, values) }
+
+// fillWith writes new keys from 16 goroutines until each was refused 20 times, and counts successes.
+func (g *group) fillWith(method string, next *atomic.Int64, values []string) int64 {
 	var written atomic.Int64
 	var writers sync.WaitGroup
 	for range 16 {
 		writers.Go(func() {
 			for refused := 0; refused < 20 && !g.t.Failed(); {
-				switch err := g.call(put, next.Add(1), values); {
+				switch err := g.call(method, next.Add(1), values); {
 				case err == nil:
 					written.Add(1)
-				case strings.Contains(err.Error(), "state quota exceeded"):
+				case isOverQuota(err):
 					refused++
-				case status.Code(err) == codes.ResourceExhausted, status.Code(err) == codes.Unavailable:
-					time.Sleep(50 * time.Millisecond) // overload, or too few replicas
+				case isTemporary(err):
+					time.Sleep(50 * time.Millisecond)
 				default:
 					g.t.Error(err)
 				}
