@@ -91,7 +91,7 @@ var slotPatches = []patch{
 		{moves, "switch {\n\t\tcase have.Generation != want.GetGeneration():",
 			`if MUTANT { have.Generation = want.GetGeneration() }`}}},
 	{"shards: M6 generations: Drop keeps them", scenario, earlierMoves, []edit{
-		{moves, "return withState(want, slots.Absent, have.To)", `if MUTANT { want.Generation = 0 }`}}},
+		{moves, "return withState(want, slots.Absent, have.To,", `if MUTANT { want.Generation = 0 }`}}},
 	{"shards: M6 generations: Adopt checks them", scenario, earlierMoves, []edit{
 		{moves, "switch {\n\t\tcase want.GetGeneration() == 0:", `if MUTANT { have.Generation = 0 }`}}},
 	{"shards: M7 idempotency records move", scenario, "TestSlotsIdempotencyRecordsMove", []edit{

@@ -2,6 +2,7 @@ package formats
 
 import (
 	"fmt"
+	"math"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -88,4 +89,46 @@ func runHeldTasks(r *recorder) {
 	r.restore(snapshot)
 	time.Sleep(40 * time.Second)
 	r.run(useRand, start("a/call"), do("task.pending", "a/after", 0))
+}
+
+// runServiceID logs each change of a slot's record, with several IDs of services. The result of a
+// task is its idempotency key.
+func runServiceID(r *recorder) {
+	started := 0
+	startTasks := func() {
+		started++
+		for _, root := range []string{"a", "b", "c"} {
+			r.call("Run", on(root, do("task.start", fmt.Sprint(root, "/", started), 0)))
+		}
+		time.Sleep(time.Second)
+	}
+	startTasks()
+	unsharded, err := r.SaveSnapshot()
+	check(r.t, err)
+	r.InitShards()
+
+	// Slot a arrives from another service, b returns empty with the ID 0, and c keeps its ID.
+	o := r.operator()
+	chunk := o.export("a", 2)
+	chunk.GetSlots()[0].ServiceId = math.MaxUint64
+	o.install(chunk, 3, true)
+	o.export("b", 2)
+	o.drop("b", 2)
+	startTasks()
+	o.adoptWithID("b", 3, 0)
+	o.export("c", 2)
+	o.adoptWithID("c", 3, 1)
+	startTasks()
+
+	// A restore suspends the slots with their IDs. Those of an unsharded state get the group's.
+	sharded, err := r.SaveSnapshot()
+	check(r.t, err)
+	for _, snapshot := range [][]byte{sharded, unsharded} {
+		r.restore(snapshot)
+		r.awaitUpload()
+		for _, root := range []string{"a", "b", "c"} {
+			r.operator().adoptWithID(root, 4, 2)
+		}
+		startTasks()
+	}
 }
