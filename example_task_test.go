@@ -111,18 +111,26 @@ func ExampleTimer() {
 	// free
 }
 
+var inbox = understudy.NewTable[*wrapperspb.StringValue]("inbox")
+
 // A handler's call to a one-way method enters a replicated outbox. The handler does not wait, and
 // the other group executes the call once.
 func Example_outbox() {
-	mail := make(chan string)
-	mailer := testservice.Describe("example.Mailer", testservice.Unary("Send",
-		func(_ any, _ context.Context, text *wrapperspb.StringValue) (*emptypb.Empty, error) {
-			mail <- text.Value
-			return new(emptypb.Empty), nil
-		}).OneWay())
+	send := func(_ any, ctx context.Context, text *wrapperspb.StringValue) (*emptypb.Empty, error) {
+		inbox.Put(ctx, understudy.Key("ada"), text)
+		return new(emptypb.Empty), nil
+	}
+	awaitMail := func(_ any, ctx context.Context, _ *emptypb.Empty) (*wrapperspb.StringValue, error) {
+		if text, ok := inbox.Get(ctx, understudy.Key("ada")); ok {
+			return text, nil
+		}
+		return nil, understudy.RetryOnChange(nil, time.Minute)
+	}
+	mailer := testservice.Describe("example.Mailer",
+		testservice.Unary("Send", send).OneWay(), testservice.Unary("AwaitMail", awaitMail))
 	mailers := group{etcd: memory.NewStore(),
 		register: func(r grpc.ServiceRegistrar) { r.RegisterService(&mailer, struct{}{}) }}
-	defer mailers.joinWith("mailer", replica.Stateless())()
+	defer mailers.joinWith("mailer", replica.Tables(inbox))()
 	toMailer := mailers.dial()
 	defer func() { must(toMailer.Close()) }()
 
@@ -137,7 +145,10 @@ func Example_outbox() {
 
 	_, err := testpb.NewTestServiceClient(toShop).Ping(context.Background(), &testpb.PingRequest{Value: "tea"})
 	fmt.Println("ordered:", err == nil)
-	fmt.Println(<-mail)
+
+	mail := new(wrapperspb.StringValue)
+	must(toMailer.Invoke(context.Background(), "/example.Mailer/AwaitMail", new(emptypb.Empty), mail))
+	fmt.Println(mail.Value)
 	// Output:
 	// ordered: true
 	// receipt for tea
