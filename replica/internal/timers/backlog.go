@@ -14,19 +14,23 @@ const maxTaskLimit = math.MaxInt32 / 4
 
 // A backlog holds the due timers of one task until they get one of its places, and shares those
 // among the roots. The root with the fewest places goes next, unless it holds three quarters of
-// what the others leave. A receiver that hangs thus cannot take the last places.
+// what the others leave. A receiver that hangs thus cannot take the last places. Among equal roots,
+// the retries get a quarter of the places, and the first attempts the rest.
 //
 // Each timer may have a root of its own, and format.TimerOverhead must cover its memory. So a root
 // that holds no place is only a position in byRoot.
 type backlog struct {
-	limit   int
-	taken   int // the sum of takenBy
-	takenBy map[root]int
+	limit          int
+	taken          int // the sum of takenBy
+	takenByRetries int // a part of taken
+	takenBy        map[root]int
 
 	byRoot tree[*waiter] // all timers, by their roots and then by their times
 	byAge  tree[*waiter] // all timers
-	firsts tree[*waiter] // the first timer of each root; see goesBefore
-	turns  uint64        // the last turn that a root has drawn
+
+	// The two lines have the first timer of each root; see goesBefore.
+	firstAttempts, retries tree[*waiter]
+	turns                  uint64 // the last turn that a root has drawn
 }
 
 // A root names the timers whose keys have the same first segment, such as a tenant's. Retries are
@@ -45,7 +49,7 @@ type waiter struct {
 	sinceUs int64 // when it began to wait; before dueUs if it was hastened
 	isRetry bool
 
-	// These describe its root, and are valid only while it is in firsts.
+	// These describe its root, and are valid only while it is in a line.
 	taken int32
 	turn  uint64
 }
@@ -57,13 +61,10 @@ func newWaiter(item Item) *waiter {
 
 func (w *waiter) root() root { return root{slot.Root(w.key), w.isRetry} }
 
-// goesBefore prefers the root with fewer places, and then first attempts. Equal roots take turns.
+// goesBefore prefers the root with fewer places. Equal roots take turns.
 func (w *waiter) goesBefore(other *waiter) bool {
 	if w.taken != other.taken {
 		return w.taken < other.taken
-	}
-	if w.isRetry != other.isRetry {
-		return other.isRetry
 	}
 	return w.turn < other.turn
 }
@@ -88,8 +89,38 @@ func newBacklog(limit int) *backlog {
 		takenBy: map[root]int{},
 		byRoot:  newTree((*waiter).isBeforeByRoot),
 		byAge:   newTree((*waiter).isOlder),
-		firsts:  newTree((*waiter).goesBefore),
+
+		firstAttempts: newTree((*waiter).goesBefore),
+		retries:       newTree((*waiter).goesBefore),
 	}
+}
+
+func (b *backlog) lineOf(r root) tree[*waiter] {
+	if r.isRetry {
+		return b.retries
+	}
+	return b.firstAttempts
+}
+
+// first returns the timer that gets the next place, or nil if b is empty.
+func (b *backlog) first() *waiter {
+	attempt, hasAttempt := b.firstAttempts.Min()
+	retry, hasRetry := b.retries.Min()
+	if !hasAttempt || !hasRetry {
+		return cmp.Or(attempt, retry)
+	}
+
+	// If each task has a root of its own, all roots are equal. By turns alone, retries that hang
+	// would then fill all places. If retries always went last, a steady load would starve them.
+	order := cmp.Or(
+		cmp.Compare(retry.taken, attempt.taken),
+		cmp.Compare(4*b.takenByRetries, b.taken),
+		cmp.Compare(retry.turn, attempt.turn),
+	)
+	if order < 0 {
+		return retry
+	}
+	return attempt
 }
 
 // add adds a timer that has been waiting since sinceUs.
@@ -117,8 +148,8 @@ func (b *backlog) forget(w *waiter) {
 // mayStart reports whether the first timer may take a place. If it may not, no other may, because
 // its root has the fewest.
 func (b *backlog) mayStart() bool {
-	first, ok := b.firsts.Min()
-	if !ok || b.taken >= b.limit {
+	first := b.first()
+	if first == nil || b.taken >= b.limit {
 		return false
 	}
 	takenByOthers := b.taken - int(first.taken)
@@ -128,37 +159,42 @@ func (b *backlog) mayStart() bool {
 // isFirstWithin reports whether there is a first timer, and its root holds less than its share of
 // the given places. As in admission.Usage.Share, that is three quarters of them.
 func (b *backlog) isFirstWithin(places int) bool {
-	first, ok := b.firsts.Min()
-	return ok && int(first.taken) < max(places*3/4, 1)
+	first := b.first()
+	return first != nil && int(first.taken) < max(places*3/4, 1)
 }
 
 // takeFirst removes the first timer, which must exist, and gives its root a place.
 func (b *backlog) takeFirst() *waiter {
-	w, _ := b.firsts.Min()
+	w := b.first()
 	b.changeRoot(w.root(), func() {
 		b.forget(w)
-		b.taken++
-		b.takenBy[w.root()]++
+		b.addPlaces(w.root(), 1)
 	})
 	return w
 }
 
 // release frees a place of r.
 func (b *backlog) release(r root) {
-	b.changeRoot(r, func() {
-		b.taken--
-		b.takenBy[r]--
-		if b.takenBy[r] == 0 {
-			delete(b.takenBy, r)
-		}
-	})
+	b.changeRoot(r, func() { b.addPlaces(r, -1) })
 }
 
-// changeRoot calls change, which may change the timers or the places of r, and updates b.firsts.
+func (b *backlog) addPlaces(r root, delta int) {
+	b.taken += delta
+	if r.isRetry {
+		b.takenByRetries += delta
+	}
+
+	b.takenBy[r] += delta
+	if b.takenBy[r] == 0 {
+		delete(b.takenBy, r)
+	}
+}
+
+// changeRoot calls change, which may change the timers or the places of r, and updates its line.
 func (b *backlog) changeRoot(r root, change func()) {
 	before := b.firstOf(r)
 	if before != nil {
-		b.firsts.Delete(before)
+		b.lineOf(r).Delete(before)
 	}
 
 	change()
@@ -178,7 +214,7 @@ func (b *backlog) changeRoot(r root, change func()) {
 		first.turn = b.turns
 	}
 	first.taken = taken
-	b.firsts.Set(first)
+	b.lineOf(r).Set(first)
 }
 
 // firstOf returns the earliest timer of r, or nil if it has none.

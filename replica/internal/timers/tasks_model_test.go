@@ -82,7 +82,8 @@ func TestTasksFollowTheModel(t *testing.T) {
 			}
 			task := m.q.tasks[0]
 			b := task.backlog
-			if left := len(task.calls) + len(b.takenBy) + b.byRoot.Len() + b.firsts.Len() + len(m.q.lanes); left > 0 {
+			inLines := b.firstAttempts.Len() + b.retries.Len()
+			if left := len(task.calls) + len(b.takenBy) + b.byRoot.Len() + inLines + len(m.q.lanes); left > 0 {
 				t.Errorf("%d entries remain", left)
 			}
 		})
@@ -213,14 +214,17 @@ func (m *taskModel) advance() {
 
 // next returns the timer that must start next, or nil if none may.
 func (m *taskModel) next() *modelTimer {
-	rank := func(r root) int {
-		if r.isRetry {
-			return 2*m.takenBy(r) + 1
-		}
-		return 2 * m.takenBy(r)
+	// A retry weighs as much as three first attempts. Among equal roots, the lighter kind goes next.
+	weight := map[bool]int{} // by isRetry
+	for _, c := range m.calls {
+		weight[c.timer.root.isRetry]++
 	}
+	weight[true] *= 3
+
 	line := slices.Clone(m.line)
-	slices.SortStableFunc(line, func(a, b root) int { return rank(a) - rank(b) })
+	slices.SortStableFunc(line, func(a, b root) int {
+		return cmp.Or(m.takenBy(a)-m.takenBy(b), weight[a.isRetry]-weight[b.isRetry])
+	})
 
 	for _, r := range line {
 		leftByOthers := m.limit - (len(m.calls) - m.takenBy(r))
