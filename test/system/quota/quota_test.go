@@ -235,7 +235,8 @@ func isTemporary(err error) bool {
 
 func (g *group) fill(next *atomic.Int64, values []string) int64 { return g.fillWith(put, next, values) }
 
-// fillWith writes new keys from 16 goroutines until each was refused 20 times, and counts successes.
+// fillWith writes new keys from 16 goroutines until each was refused 20 times. It returns the
+// number of successes.
 func (g *group) fillWith(method string, next *atomic.Int64, values []string) int64 {
 	var written atomic.Int64
 	var writers sync.WaitGroup
