@@ -1,0 +1,236 @@
+package nested
+
+import (
+	"context"
+	"fmt"
+	"math/rand/v2"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/understudy-rpc/understudy/internal/slot"
+	"github.com/understudy-rpc/understudy/internal/tables"
+	"github.com/understudy-rpc/understudy/internal/turn"
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// A flow is the calls from one key to one slot, which must arrive in their order.
+type flow struct{ key, slot int }
+
+// A shardedService has shards that can die and return, and slots that can move. It checks the order
+// of the calls that it executes.
+type shardedService struct {
+	*fakePrimary
+
+	posted map[flow]int
+	turns  orderstate.OrderNum
+
+	state    sync.Mutex
+	owners   map[int]string // by slot; the default is "a"
+	isDead   map[string]bool
+	executed map[flow]int
+	lookups  int
+}
+
+func newShardedService(t *testing.T) *shardedService {
+	s := &shardedService{fakePrimary: lead(t, nil), posted: map[flow]int{}, owners: map[int]string{},
+		isDead: map[string]bool{}, executed: map[flow]int{}}
+	s.sender.cfg.Callees.all[0] = movingShard{fakeShards{fakePrimary: s.fakePrimary}, s}
+	return s
+}
+
+func (s *shardedService) locked(f func()) {
+	s.state.Lock()
+	defer s.state.Unlock()
+	f()
+}
+
+func (s *shardedService) ownerOf(id int) string {
+	if owner, ok := s.owners[id]; ok {
+		return owner
+	}
+	return "a"
+}
+
+// send commits the next call of f.
+func (s *shardedService) send(f flow) {
+	s.turns++
+	value, _ := EncodeCall(&pb.OneWayCall{Target: s.Name(), Method: fmt.Sprint(f.key, f.slot, s.posted[f])})
+	s.posted[f]++
+	at := Position{Entry: orderstate.OrderInfo{OrderNum: s.turns}}
+	_ = s.rows.Apply(at.Row([]string{fmt.Sprint(f.key)}, value).Writes())
+}
+
+// pause pauses the calls from a key, as a move of that key does.
+func (s *shardedService) pause(ctx context.Context, key int) (resume func(), err error) {
+	return s.sender.Pause(ctx, func(r tables.Row, _ string) bool { return slot.Root(r.Key) == fmt.Sprint(key) })
+}
+
+func (s *shardedService) wantExecuted(flows ...flow) {
+	s.t.Helper()
+	s.locked(func() {
+		for _, f := range flows {
+			if s.executed[f] != s.posted[f] {
+				s.t.Errorf("%+v: %d of %d calls were executed", f, s.executed[f], s.posted[f])
+			}
+		}
+	})
+}
+
+// A movingShard is a shard of a shardedService, and the route of a call.
+type movingShard struct {
+	fakeShards
+	service *shardedService
+}
+
+func (m movingShard) Shard(name string) turn.Callee {
+	m.name = name
+	m.slot = 0
+	return m
+}
+
+func (m movingShard) NewChannel(context.Context, uint64, turn.Session) turn.Channel { return m }
+
+func (m movingShard) RouteOneWay(call *pb.OneWayCall) turn.Route {
+	_, _ = fmt.Sscan(call.GetMethod(), new(int), &m.slot)
+	return m
+}
+
+func (m movingShard) Locate(context.Context) (to turn.Callee, id int, _ error) {
+	m.service.locked(func() {
+		m.service.lookups++
+		to = m.Shard(m.service.ownerOf(m.slot))
+	})
+	return to, m.slot, nil
+}
+
+// Deliver takes a millisecond, or until the shard has returned.
+func (m movingShard) Deliver(calls []*pb.OneWayCall, _ []turn.Ticket, _ turn.ResendFunc) []turn.EffectResult {
+	s := m.service
+	for isDead := true; isDead && s.t.Context().Err() == nil; {
+		time.Sleep(time.Millisecond)
+		s.locked(func() { isDead = s.isDead[m.name] })
+	}
+
+	results := make([]turn.EffectResult, len(calls))
+	s.locked(func() {
+		for i, call := range calls {
+			var f flow
+			var number int
+			_, _ = fmt.Sscan(call.GetMethod(), &f.key, &f.slot, &number)
+			if s.ownerOf(f.slot) != m.name {
+				results[i] = turn.EffectResult{Moved: true, NotExecuted: true}
+				continue
+			}
+			if number != s.executed[f] {
+				s.t.Errorf("%+v: call %d arrived instead of call %d", f, number, s.executed[f])
+			}
+			s.executed[f]++
+		}
+	})
+	return results
+}
+
+// stop lets the batches in flight end before the test does.
+func (s *shardedService) stop() {
+	s.locked(func() { clear(s.isDead) })
+	time.Sleep(10 * time.Second)
+	for f := range s.posted {
+		s.wantExecuted(f)
+	}
+}
+
+func TestOutboxKeepsItsOrderWhileShardsDieReturnAndMove(t *testing.T) {
+	for seed := range uint64(30) {
+		synctest.Test(t, func(t *testing.T) {
+			s := newShardedService(t)
+			random := rand.New(rand.NewPCG(seed, 0))
+			var pauses sync.WaitGroup
+			for range 400 {
+				shard := string(rune('a' + random.IntN(3)))
+				f := flow{key: random.IntN(3), slot: random.IntN(6)}
+				delay := time.Duration(random.IntN(1<<random.IntN(10)))*time.Millisecond + time.Microsecond
+				switch random.IntN(12) {
+				case 0:
+					s.locked(func() { s.isDead[shard] = !s.isDead[shard] })
+				case 1:
+					s.locked(func() { s.owners[f.slot] = shard })
+				case 2:
+					pauses.Go(func() {
+						ctx, cancel := context.WithTimeout(t.Context(), delay)
+						defer cancel()
+						if resume, err := s.pause(ctx, f.key); err == nil {
+							<-ctx.Done()
+							resume()
+						}
+					})
+				case 3, 4, 5:
+					time.Sleep(delay)
+				default:
+					s.send(f)
+				}
+				synctest.Wait()
+			}
+			pauses.Wait()
+			s.stop()
+		})
+	}
+}
+
+func TestCallDoesNotOvertakeOneBehindAPausedCall(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := newShardedService(t)
+		paused := flow{key: 1, slot: 1}
+		other := flow{key: 2, slot: 1}
+		s.locked(func() { s.isDead["a"] = true })
+		for _, f := range []flow{{}, paused, other} { // the first keeps the shard busy
+			s.send(f)
+			time.Sleep(time.Second)
+		}
+
+		resume, err := s.pause(t.Context(), paused.key)
+		if err != nil {
+			t.Fatal(err)
+		}
+		s.send(other)
+		s.locked(func() { s.isDead["a"] = false })
+		time.Sleep(time.Second)
+		s.wantExecuted(other)
+		resume()
+		s.stop()
+	})
+}
+
+func TestCallsForADeadShardAreRarelyRoutedButFollowTheirSlots(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const stuck, healthy = 500, 0
+		s := newShardedService(t)
+		s.locked(func() {
+			s.isDead["a"] = true
+			s.owners[healthy] = "b"
+		})
+		for id := range stuck {
+			s.send(flow{slot: 1 + id})
+			synctest.Wait()
+		}
+		time.Sleep(time.Second)
+
+		s.locked(func() { s.lookups = 0 })
+		for range 100 {
+			s.send(flow{slot: healthy})
+			time.Sleep(10 * time.Millisecond)
+		}
+		s.locked(func() {
+			if limit := 6 * stuck; s.lookups > limit {
+				t.Errorf("a second took %d lookups, want at most %d", s.lookups, limit)
+			}
+			s.owners[stuck] = "b"
+		})
+
+		time.Sleep(2 * deliveryRetryInterval)
+		s.wantExecuted(flow{slot: healthy}, flow{slot: stuck})
+		s.stop()
+	})
+}
