@@ -42,6 +42,17 @@ func isLoopback(a net.Addr) bool {
 	return ip != nil && ip.IsLoopback()
 }
 
+// isLocalListener reports whether no other host is meant to reach the listener at a. advertised is
+// empty or the address that others dial, for example that of a sidecar in front of the listener.
+func isLocalListener(a net.Addr, advertised string) bool {
+	// No proxy can reach a listener in memory, whose advertised address is only a name.
+	if advertised == "" || a.Network() == "bufconn" {
+		return isLoopback(a)
+	}
+	host, _, _ := net.SplitHostPort(advertised) // CheckAddress has accepted it
+	return isLoopback(a) && isLocalHost(host)
+}
+
 // resolveAddresses sets the addresses to advertise, which default to those of the listeners.
 func (n *Node) resolveAddresses(clients, peers net.Addr) error {
 	n.addr = n.config.Advertise
