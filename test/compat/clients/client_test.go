@@ -53,23 +53,43 @@ func dial(addrs string, opts ...grpc.DialOption) (*grpc.ClientConn, error) {
 	}, opts...)...)
 }
 
-// callWithRetries sends all attempts of a call with the same idempotency key. Begin a lease's
-// renewal 8 s before its end: an isolated replica holds a call for about 6 s.
+// A callError is an error of callWithRetries. Whatever its code, an earlier attempt may have been
+// executed, so repeat the call only with Key as its idempotency-key metadata.
+type callError struct {
+	Key string
+	err error
+}
+
+func (e *callError) Error() string              { return e.err.Error() }
+func (e *callError) GRPCStatus() *status.Status { return status.Convert(e.err) }
+
+// callWithRetries sends all attempts of a call with the same idempotency key, which is that of ctx
+// or a new one. Begin a lease's renewal 8 s before its end: an isolated replica holds a call for
+// about 6 s.
 func callWithRetries(ctx context.Context, method string, req, reply any, conn *grpc.ClientConn,
 	invoke grpc.UnaryInvoker, opts ...grpc.CallOption,
 ) error {
-	ctx = metadata.AppendToOutgoingContext(ctx, "idempotency-key", rand.Text())
+	key := rand.Text()
+	if md, _ := metadata.FromOutgoingContext(ctx); len(md["idempotency-key"]) > 0 {
+		key = md["idempotency-key"][0]
+	} else {
+		ctx = metadata.AppendToOutgoingContext(ctx, "idempotency-key", key)
+	}
+
 	for attempt := 1; ; attempt++ {
 		attemptCtx, cancel := context.WithTimeout(ctx, 10*time.Second)
 		err := invoke(attemptCtx, method, req, reply, conn, opts...)
 		cancel()
+		if err == nil {
+			return nil
+		}
 		if !slices.Contains(retryable, status.Code(err)) || attempt == maxAttempts {
-			return err
+			return &callError{Key: key, err: err}
 		}
 		select {
 		case <-time.After(time.Duration(attempt) * 100 * time.Millisecond):
 		case <-ctx.Done():
-			return err
+			return &callError{Key: key, err: err}
 		}
 	}
 }

@@ -6,6 +6,8 @@ import (
 	"context"
 	"crypto/rand"
 	"encoding/json"
+	"errors"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -133,5 +135,30 @@ func TestRoundRobinReportsTheKeyOfAFailedCall(t *testing.T) {
 		if status.Code(err) != codes.InvalidArgument {
 			t.Errorf("%s: got %v for the key of %+v, want InvalidArgument", kind.Name, err, failed)
 		}
+	}
+}
+
+func TestGoLoopRepeatsACallWithTheKeyOfItsError(t *testing.T) {
+	// The first attempt loses its answer, and its retry is rejected.
+	attempts := []codes.Code{codes.Unavailable, codes.Unauthenticated, codes.OK}
+	var keys []string
+	invoke := func(ctx context.Context, _ string, _, _ any, _ *grpc.ClientConn, _ ...grpc.CallOption) error {
+		md, _ := metadata.FromOutgoingContext(ctx)
+		keys = append(keys, strings.Join(md[wire.IdempotencyKey], ","))
+		return status.Error(attempts[len(keys)-1], "as in the script")
+	}
+
+	err := callWithRetries(t.Context(), "", nil, nil, nil, invoke)
+	failed, ok := errors.AsType[*callError](err)
+	if !ok || status.Code(err) != codes.Unauthenticated {
+		t.Fatalf("got %v, want the rejection with its key", err)
+	}
+
+	ctx := metadata.AppendToOutgoingContext(t.Context(), wire.IdempotencyKey, failed.Key)
+	if err := callWithRetries(ctx, "", nil, nil, nil, invoke); err != nil {
+		t.Fatal(err)
+	}
+	if want := slices.Repeat([]string{failed.Key}, len(attempts)); !slices.Equal(keys, want) {
+		t.Errorf("the attempts had the keys %q, want %q", keys, want)
 	}
 }
