@@ -14,7 +14,7 @@ import (
 func WriteFile(path string, write func(*os.File) error) error {
 	// The rename would replace a device or a link, instead of writing to it.
 	if info, err := os.Lstat(path); err == nil && !info.Mode().IsRegular() {
-		return fmt.Errorf("%s is not a regular file", path)
+		return fmt.Errorf("%s is not a regular file; name a regular file, or a new one", path)
 	}
 
 	f, err := os.CreateTemp(filepath.Dir(path), filepath.Base(path)+".*.part")
