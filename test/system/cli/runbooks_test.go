@@ -54,9 +54,10 @@ var incidents = map[string]func(*incident){
 func runbookCommands(t *testing.T) (commands []string) {
 	const docs = "../../../docs/operations/"
 	files, _ := filepath.Glob(docs + "runbooks/*.md")
-	// make suite NAME=disaster runs the commands of these pages, which depend on each other.
+	// The commands of these pages depend on each other. make suite NAME=disaster runs those of the
+	// first two, and make suite NAME=kubernetes those of the last.
 	files = slices.DeleteFunc(files, func(file string) bool {
-		return slices.Contains([]string{"bad-call.md", "roll-back.md"}, filepath.Base(file))
+		return slices.Contains([]string{"bad-call.md", "roll-back.md", "rollout.md"}, filepath.Base(file))
 	})
 	pattern := regexp.MustCompile("(?s)```sh\n(.*?)```|`((?:understudyctl|etcdctl|etcdutl) [^` ]+ [^`]+)`")
 	for _, file := range append(files, docs+"backup.md", docs+"tls.md") {
