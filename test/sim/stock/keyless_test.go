@@ -2,6 +2,7 @@ package stock
 
 import (
 	"context"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -43,17 +44,48 @@ func TestRetryPolicyRepeatsOnlyAnIdempotentWriteWithoutAKey(t *testing.T) {
 	}
 }
 
+// Subscribers reopen a stream only after Unavailable, which is what they get without a policy.
+func TestRefusedRetryOfAStreamLetsItsClientReopenIt(t *testing.T) {
+	run(t, func(t *testing.T) {
+		var arrivals atomic.Int32
+		count := func(srv any, s grpc.ServerStream, _ *grpc.StreamServerInfo, next grpc.StreamHandler) error {
+			if len(metadata.ValueFromIncomingContext(s.Context(), wire.PreviousAttemptsKey)) > 0 {
+				arrivals.Add(1)
+			}
+			return next(srv, s)
+		}
+		c := newLedgers(t, understudytest.ServerOptions(grpc.ChainStreamInterceptor(count)))
+		conn := c.DialStock("client", []int{1, 0}, withRetries)
+		expect(t, call(conn, "Count", ""), "0//")
+
+		// The entry replica dies after it has forwarded the message, and its reply is lost.
+		c.Network().Partition(simnet.Link{From: "replica1", To: "client"})
+		stream := open(t, conn, "/stock.Ledger/AddEach")
+		result := async(func() string { return exchange(stream, "a") })
+		time.Sleep(100 * time.Millisecond)
+		c.Kill(1)
+
+		expect(t, <-result, "Unavailable")
+		if n := arrivals.Load(); n != 1 {
+			t.Errorf("%d retries have arrived, want none after the refused one", n)
+		}
+		expect(t, exchange(open(t, conn, "/stock.Ledger/AddEach"), "b"), "2")
+		expect(t, linesAt(c, 0), ":a :b")
+	})
+}
+
 func TestMarkedCallsNeedAKeyUnlessTheyAreSafeToRepeat(t *testing.T) {
-	for mark, refusal := range map[string]string{
-		wire.PreviousAttemptsKey: "Unknown", wire.RequireIdempotencyKey: "InvalidArgument",
+	for mark, refusal := range map[string]struct{ unary, stream string }{
+		wire.PreviousAttemptsKey:   {"Unknown", "Unavailable"},
+		wire.RequireIdempotencyKey: {"InvalidArgument", "InvalidArgument"},
 	} {
 		t.Run(mark, func(t *testing.T) {
 			run(t, func(t *testing.T) {
 				c := newLedgers(t)
 				for entry := range 2 {
 					conn := c.DialStock("stock", []int{entry})
-					expect(t, call(conn, "Add", "refused", mark, "1"), refusal)
-					expect(t, exchange(open(t, conn, "/stock.Ledger/AddEach", mark, "1"), "refused"), refusal)
+					expect(t, call(conn, "Add", "refused", mark, "1"), refusal.unary)
+					expect(t, exchange(open(t, conn, "/stock.Ledger/AddEach", mark, "1"), "refused"), refusal.stream)
 					expect(t, call(conn, "Add", "key", mark, "1", key, "k"), "1")
 					expect(t, call(conn, "Count", "", mark, "1"), "1//")
 				}
