@@ -97,6 +97,8 @@ type Plan struct {
 	Steady *Steady `json:",omitempty"`
 	// Paced makes a new primary inform its idle clients one by one, as it does with a large fleet.
 	Paced bool `json:",omitempty"`
+	// TinyWindow makes a primary queue only a few TTLs, and scan for the others, as with millions.
+	TinyWindow bool `json:",omitempty"`
 	// DialsSeeds makes most library clients find the group through its replicas; see run.dial.
 	DialsSeeds bool `json:",omitempty"`
 	// StartsEarlier gives the group the first protocol, until the fault activate raises it.
@@ -167,6 +169,9 @@ func (p Plan) String() string {
 		p.StreamWorkers, p.SlowRecvPct, p.CancelPct, p.Passive, p.Disks)
 	if p.StartsEarlier {
 		b.WriteString("  starts with the first protocol\n")
+	}
+	if p.TinyWindow && p.Keys != nil {
+		b.WriteString("  tiny window of TTLs\n")
 	}
 	if p.DialsSeeds {
 		b.WriteString("  clients dial seeds\n")
@@ -318,6 +323,7 @@ func drawLedgerPlan(seed uint64, live bool) Plan {
 	p.drawQuorum()
 	p.drawSlowReplica()
 	p.Paced = newRNG(seed, 11200).percent(50)
+	p.TinyWindow = newRNG(seed, 13410).percent(50)
 	p.DialsSeeds = newRNG(seed, 12600).percent(40)
 	return p
 }

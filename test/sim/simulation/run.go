@@ -427,6 +427,9 @@ func (r *run) start(t testing.TB, log io.Writer) {
 		understudytest.Load(p.load()),
 		understudytest.ClientOptions(p.clientOptions()...),
 	}
+	if p.TinyWindow {
+		opts = append(opts, understudytest.TinyTTLWindow())
+	}
 	if p.Paced {
 		opts = append(opts, understudytest.PaceIdleClients(10*time.Millisecond))
 	}
