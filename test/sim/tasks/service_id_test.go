@@ -63,8 +63,8 @@ type history struct {
 	rand      *rand.Rand
 	isSharded bool
 
-	// Each backup has a snapshot of every group, in the order of deployment.groups. For a group that
-	// was added later, that is its first state.
+	// Each backup has a snapshot of every group, in the order of deployment.groups. For a group
+	// that was added later, that is its first state.
 	backups [][][]byte
 }
 
