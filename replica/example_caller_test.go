@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"net"
+	"strings"
 
 	"github.com/grpc-ecosystem/go-grpc-middleware/v2/testing/testpb"
 	"google.golang.org/grpc"
@@ -34,8 +35,11 @@ func (diary) Ping(ctx context.Context, _ *testpb.PingRequest) (*testpb.PingRespo
 // verifyUser rejects calls whose x-user does not match their token. It runs only on the primary.
 // With mutual TLS it would check the peer certificate instead.
 func verifyUser(
-	ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler,
+	ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler,
 ) (any, error) {
+	if strings.HasPrefix(info.FullMethod, "/grpc.health.v1.Health/") {
+		return handler(ctx, req)
+	}
 	tokens := map[string]string{"secret of ada": "ada", "secret of eve": "eve"}
 	user := metadata.ValueFromIncomingContext(ctx, "x-user")
 	token := metadata.ValueFromIncomingContext(ctx, "authorization")
