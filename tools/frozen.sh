@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Prints the revision with which this tree must be able to share a group: the latest release that
-# differs from it. Without one, that is the commit that froze the formats by writing the golden
-# files. A hash in a file would not survive a rebase.
+# differs from it. Without one, that is the commit at which protocol 2 and the other first formats
+# were frozen.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -11,7 +11,6 @@ fail() {
 }
 
 [ -e .git ] || fail "this directory is not a git checkout"
-# The oldest commit of a shallow clone appears to add every file.
 [ "$(git rev-parse --is-shallow-repository)" = false ] || fail "the clone is shallow; run git fetch --unshallow"
 
 # The changelog names the releases, so that a clone without tags cannot select an older baseline.
@@ -23,7 +22,6 @@ for tag in $(sed -n 's/^## \(v[0-9][^ ]*\).*/\1/p' CHANGELOG.md); do
 	fi
 done
 
-file=test/sim/formats/testdata/protocol2/wire.jsonl
-commit=$(git log -1 --diff-filter=AM --format=%H -- "$file")
-[ -n "$commit" ] || fail "no commit has added $file"
-echo "$commit"
+frozen=bf2a350f597164334082c21f7a2bd64d60358341
+git rev-parse --quiet --verify "$frozen^{commit}" >/dev/null || fail "the commit $frozen is missing; run git fetch"
+echo "$frozen"

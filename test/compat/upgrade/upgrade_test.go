@@ -1,0 +1,235 @@
+//go:build unix
+
+package upgrade
+
+import (
+	"context"
+	"fmt"
+	"math/rand/v2"
+	"os"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/types/known/emptypb"
+
+	"github.com/understudy-rpc/understudy/test/compat/upgrade/node"
+)
+
+func TestStoppedGroupOpensWhole(t *testing.T) {
+	t.Parallel()
+	for name, tt := range map[string]struct {
+		replicas int
+		end      func(*group, ...*member)
+	}{
+		"graceful stop": {3, (*group).stop},
+		"crash":         {3, (*group).kill},
+		"one replica":   {1, (*group).kill},
+	} {
+		t.Run(name, func(t *testing.T) {
+			s := newShop(t, tt.replicas)
+			tt.end(s.group, s.members...)
+			s.start(newBuild, s.members...)
+			s.check("opened")
+
+			s.watchEarlyTTLs()
+			s.mirror.restart(newBuild)
+			s.activate()
+			s.finish()
+		})
+	}
+}
+
+func TestSnapshotRestoresWhole(t *testing.T) {
+	s := newShop(t, 3)
+	s.mustCtl(oldBuild, "snapshot", "save", node.Group, s.path("snapshot"))
+	s.writeAndLoseAll()
+	s.restore(s.path("snapshot"))
+}
+
+func TestEarlierPointOfTheArchiveRestoresWhole(t *testing.T) {
+	s := newShop(t, 3)
+	_, point := s.awaitInSync()
+	s.writeAndLoseAll()
+	s.mustCtl(newBuild, "snapshot", "save", node.Group, s.path("snapshot"),
+		"--from", s.path("archive"), "--before", fmt.Sprint(point.Executed+1))
+	s.restore(s.path("snapshot"))
+}
+
+const lostBooking = "lost"
+
+// writeAndLoseAll lets lostBooking reach the archive, and then loses the replicas and etcd.
+func (s *shop) writeAndLoseAll() {
+	s.add(node.Booking, lostBooking, longTTL)
+	s.mirror.awaitEqual()
+	s.mirror.kill()
+
+	s.kill(s.members...)
+	s.must(s.conn.Close())
+	s.etcd.Kill()
+	for _, m := range s.members {
+		s.must(os.RemoveAll(s.path(m.name)))
+	}
+	s.startEtcd()
+}
+
+// restore starts the new build from a snapshot file, and runs the rest of the test.
+func (s *shop) restore(file string) {
+	s.flags = append(s.flags, "-no-bootstrap")
+	s.start(newBuild, s.members...)
+	s.mustCtl(newBuild, "snapshot", "restore", node.Group, file)
+	s.mirror.restart(newBuild, "-mirror-accept", "0x"+s.status().ID)
+	s.check("restored")
+	if _, exists := s.state().Expiry[node.Bookings+" "+lostBooking]; exists {
+		s.t.Error("the restored state has a later row")
+	}
+
+	s.watchEarlyTTLs()
+	s.activate()
+	s.finish()
+}
+
+func TestRollingUpgradeWithARollbackKeepsAllData(t *testing.T) {
+	s := newShop(t, 3)
+	first, second := s.members[0], s.members[1]
+	handOver := func(to *member) {
+		if primary, _ := s.awaitInSync(); primary != to {
+			s.mustCtl(oldBuild, "handover", node.Group, to.name)
+		}
+	}
+	replace := func(m *member, b build) {
+		s.stop(m)
+		s.start(b, m)
+		s.awaitInSync()
+	}
+
+	s.underLoad("upgrade", func() {
+		handOver(second)
+		replace(first, newBuild)
+		handOver(first)
+	})
+	s.check("a new primary with old backups")
+	if out, err := s.ctl(newBuild, "finalize-upgrade", node.Group); err == nil {
+		t.Fatalf("finalize-upgrade has succeeded beside old replicas: %s", out)
+	}
+
+	s.underLoad("rollback", func() {
+		s.kill(first)
+		s.start(oldBuild, first)
+		s.awaitInSync()
+	})
+	s.check("rolled back")
+
+	s.underLoad("second-upgrade", func() {
+		for _, m := range s.members {
+			replace(m, newBuild)
+		}
+	})
+	s.mirror.restart(newBuild)
+	s.check("upgraded")
+	s.watchEarlyTTLs()
+	s.underLoad("activation", func() { s.mustCtl(newBuild, "finalize-upgrade", node.Group) })
+	s.activate() // changes nothing more
+
+	s.stop(first)
+	s.start(oldBuild, first)
+	s.awaitExit(first)
+	if !strings.Contains(s.log(first.name), "newer version of Understudy") {
+		t.Error("the old build has not refused the activated group")
+	}
+	s.start(newBuild, first)
+	s.finish()
+}
+
+// underLoad starts tasks and renews a TTL while f runs. No call may fail.
+func (s *shop) underLoad(name string, f func()) {
+	ctx, cancel := context.WithCancel(s.t.Context())
+	var load sync.WaitGroup
+	defer load.Wait()
+	defer cancel()
+
+	load.Go(func() {
+		for i := 0; ctx.Err() == nil; i++ {
+			s.add(node.Ended, fmt.Sprint(name, "-", i), 0)
+			s.add(node.Booking, name, longTTL)
+			time.Sleep(pollInterval)
+		}
+	})
+	f()
+}
+
+// The log can end with a failed attempt, whose checksum is missing.
+func TestCrashAmidTasksQuarantinesNoReplica(t *testing.T) {
+	const rounds, callsPerKind = 12, 40
+	g := newGroup(t, "payouts", 1)
+	g.flags = append(g.flags, "-receiver", g.dir)
+	random := rand.New(rand.NewPCG(1, 2))
+
+	for round := range rounds {
+		g.start(oldBuild, g.members...)
+		g.awaitInSync()
+
+		ctx, cancel := context.WithCancel(t.Context())
+		var load sync.WaitGroup
+		for _, kind := range []node.Kind{node.Ended, node.Retrying, node.Booking} {
+			load.Go(func() {
+				for i := range callsPerKind {
+					request := &node.Request{Name: fmt.Sprint(round, kind, i), JsonName: string(kind), Number: 20}
+					_ = g.conn.Invoke(ctx, node.Do, request, new(emptypb.Empty)) // the crash fails some
+				}
+			})
+		}
+		time.Sleep(time.Duration(random.IntN(400)) * time.Millisecond)
+		g.kill(g.members...)
+		cancel()
+		load.Wait()
+
+		g.start(newBuild, g.members...)
+		g.awaitInSync()
+		g.stop(g.members...)
+	}
+}
+
+// The new build replays such a call with another code. This test follows the changelog's step.
+func TestLogOfAnUnfrozenBuildOpensAfterAGracefulStop(t *testing.T) {
+	const calls = 20
+	g := newGroup(t, "quotes", 3)
+	g.start(unfrozenBuild, g.members...)
+	g.awaitInSync()
+	if err := g.call(node.Retrying, "closed", 0); status.Code(err) != codes.Unavailable {
+		t.Fatalf("the call has returned %v, want Unavailable", err)
+	}
+	for i := range calls {
+		g.must(g.call(node.Ended, fmt.Sprint(i), 0))
+	}
+	g.kill(g.members...)
+
+	g.start(newBuild, g.members...)
+	g.await(func() error {
+		for _, m := range g.members {
+			const step = "another version of Understudy; start that build again, stop it gracefully, and then upgrade"
+			reason := m.report().Quarantine
+			if !strings.Contains(reason, step) || !strings.Contains(g.log(m.name), step) {
+				return fmt.Errorf("the log of %s and its quarantine, %q, must name the step", m.name, reason)
+			}
+		}
+		return nil
+	})
+	g.stop(g.members...)
+
+	g.start(unfrozenBuild, g.members...)
+	g.awaitServing()
+	g.stop(g.members...)
+	g.start(newBuild, g.members...)
+	g.awaitInSync()
+
+	counts := g.state().Counts
+	for i := range calls {
+		if n := counts[fmt.Sprint(i)]; n != 1 {
+			t.Errorf("call %d has committed %d times, want 1", i, n)
+		}
+	}
+}
