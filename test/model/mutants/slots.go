@@ -95,7 +95,7 @@ var slotPatches = []patch{
 	{"shards: M6 generations: Adopt checks them", scenario, earlierMoves, []edit{
 		{moves, "switch {\n\t\tcase want.GetGeneration() == 0:", `if MUTANT { have.Generation = 0 }`}}},
 	{"shards: M7 idempotency records move", scenario, "TestSlotsIdempotencyRecordsMove", []edit{
-		{exports, "for _, call := range idempotency.ToProto(calls)", `if MUTANT { calls = nil }`}}},
+		{exports, "call := record.ToProto()", `if MUTANT { continue }`}}},
 	{"shards: M8 suspension: a restored group owns no slot", scenario, "TestSlotsAreSuspendedByRestore", []edit{
 		{executor + "/shard.go", "m.app.slots.Set(changed, 0)", `if MUTANT { changed = nil }`}}},
 	{"shards: M8 suspension: a forced recovery suspends the slots", scenario,

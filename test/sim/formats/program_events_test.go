@@ -134,6 +134,14 @@ var requiredEvents = map[string]event{
 	"a row that is too deep": func(s tracedStep) bool { return hasLabel(s, "too deep") && s.Err != nil },
 	"a held task":            writes(tables.IsHeldBack),
 
+	"a task's record":       hasRecord((*pb.IdempotentCall).GetOfTask),
+	"a task's moved record": hasRecord(func(r *pb.IdempotentCall) bool { return r.GetOfTask() && r.GetImported() }),
+	// Of the edit's 110,000 records, the entry has trimmed a few, and expired one step by number.
+	"a step of expiry": func(s tracedStep) bool {
+		removed := 110_000 - len(s.state.Header.GetIdempotentCalls())
+		return removed > format.RecordExpiryStep && removed < format.RecordExpiryStep+20
+	},
+
 	"a retried timer":        revives((*pb.Timer).GetDead),
 	"a retried one-way call": revives((*pb.OneWayCall).GetDead),
 }

@@ -281,7 +281,7 @@ func (cl *clients) newWelcome(cs *SessionStream, token uint64) *pb.Welcome {
 		ClientProtocol: cl.m.clientProtocol(), Session: uint64(cs.session), Group: cl.m.group, Replica: cl.m.Self.Name,
 		Incarnation: cl.m.Self.Incarnation,
 		Level:       pb.Level(cl.m.level()),
-		Token:       token, Metadata: cl.m.Metadata, MaxRequest: uint64(cl.m.MaxRequest),
+		Token:       token, Metadata: cl.m.embeddedKeys(), MaxRequest: uint64(cl.m.MaxRequest),
 		MaxWaiting: uint64(cl.m.Memory.RetryBufferLimit()), Methods: cl.m.Release.GetMethods(),
 		Primary: newEpochToProto(cl.m.role.epoch(), cl.m.knownPrimary, cl.m.electedAt),
 

@@ -125,18 +125,18 @@ func (cm *common) Timeouts() timeouts.Set {
 }
 
 // applyGroupRecord adopts the settings from the group's record in the store.
-func (cm *common) applyGroupRecord(g election.Group) {
+func (m *State) applyGroupRecord(g election.Group) {
 	if g.Reserved {
 		return
 	}
 	if l, err := understudy.ParseLevel(g.Level); err == nil {
-		cm.setLevel(l)
+		m.setLevel(l)
 	}
-	cm.minInSync = g.Floor()
-	cm.journalsMayLag = g.JournalsMayLag()
-	cm.quorumCommit = g.HasQuorumCommit()
-	cm.adoptProtocol(g.Protocol)
-	cm.failureTimeout.Store(int64(g.FailureTimeout))
+	m.minInSync = g.Floor()
+	m.journalsMayLag = g.JournalsMayLag()
+	m.quorumCommit = g.HasQuorumCommit()
+	m.adoptProtocol(g.Protocol)
+	m.failureTimeout.Store(int64(g.FailureTimeout))
 }
 
 func (cm *common) setLevel(l understudy.Level) {

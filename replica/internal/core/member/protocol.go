@@ -2,10 +2,13 @@ package member
 
 import (
 	"fmt"
+	"slices"
 
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/understudy-rpc/understudy/internal/format"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
@@ -21,13 +24,36 @@ func (cm *common) protocol() uint32 { return cm.groupProtocol.Load() }
 func (cm *common) clientProtocol() uint32 { return wire.ClientProtocolOf(cm.protocol()) }
 
 // adoptProtocol applies the protocol of a record or of an epoch start, either of which may be late.
-func (cm *common) adoptProtocol(protocol uint32) {
+func (m *State) adoptProtocol(protocol uint32) {
 	// Without a state, the current value may be that of a group that has since been replaced. If
 	// this replica kept it, it would later activate a protocol that no operator has finalized.
-	hasState := cm.group != 0
-	if !hasState || protocol > cm.protocol() {
-		cm.groupProtocol.Store(protocol)
+	hasState := m.group != 0
+	earlier := m.protocol()
+	if hasState && protocol <= earlier {
+		return
 	}
+	m.groupProtocol.Store(protocol)
+
+	// A client learns the result of embeddedKeys only from the Welcome of a new stream.
+	if earlier < format.RecordProtocol && protocol >= format.RecordProtocol {
+		for cs := range m.clients.attached {
+			if cs.bound {
+				cs.out.cancel(errNewProtocol)
+			}
+		}
+	}
+}
+
+var errNewProtocol = status.Error(codes.Unavailable, "replica: the group has a new protocol; the client must reconnect")
+
+// embeddedKeys returns the metadata keys that clients must embed in their requests.
+func (cm *common) embeddedKeys() []string {
+	if cm.protocol() >= format.RecordProtocol {
+		return cm.Metadata
+	}
+
+	// The next primary may have an earlier build, which denies a request with the mark of a task.
+	return slices.DeleteFunc(slices.Clone(cm.Metadata), func(key string) bool { return key == wire.TaskKey })
 }
 
 // activateProtocol logs the group's protocol, unless the log has it. Every new primary does so,

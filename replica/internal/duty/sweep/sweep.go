@@ -1,4 +1,5 @@
-// Package sweep removes the tombstones that deleted keys of topics leave; see package numbering.
+// Package sweep removes what no call does: old idempotency records, and the tombstones that deleted
+// keys of topics leave; see package numbering.
 package sweep
 
 import (
