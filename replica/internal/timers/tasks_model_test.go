@@ -214,7 +214,7 @@ func (m *taskModel) advance() {
 
 // next returns the timer that must start next, or nil if none may.
 func (m *taskModel) next() *modelTimer {
-	// A retry weighs as much as three first attempts. Among equal roots, the lighter kind goes next.
+	// A retry counts as three first attempts. Among equal roots, the lighter kind goes next.
 	weight := map[bool]int{} // by isRetry
 	for _, c := range m.calls {
 		weight[c.timer.root.isRetry]++
