@@ -53,6 +53,7 @@ type Report struct {
 	Mismatches uint64
 	Quarantine string
 	Dead       int // timers and tasks
+	State      replica.StateStatus
 }
 
 // Main runs the service until SIGTERM, or until the standard input ends.
@@ -125,7 +126,8 @@ func reporter(r *replica.Replica) http.HandlerFunc {
 	return func(w http.ResponseWriter, _ *http.Request) {
 		s := r.Status()
 		report := Report{IsPrimary: s.Role == replica.RolePrimary, InSync: len(s.InSync),
-			Executed: uint64(s.Executed), Mismatches: s.Mismatches, Quarantine: s.Quarantine, Dead: s.Timers.Dead}
+			Executed: uint64(s.Executed), Mismatches: s.Mismatches, Quarantine: s.Quarantine, Dead: s.Timers.Dead,
+			State: s.State}
 		_ = json.NewEncoder(w).Encode(report) // the test asks again
 	}
 }
