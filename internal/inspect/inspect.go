@@ -57,13 +57,14 @@ func Read(db *tables.DB, record *pb.Schema, req *pb.InspectRequest) (*pb.Inspect
 	}
 	switch table, key := req.GetTable(), string(req.GetKey()); {
 	case table == "":
+		sizes, owned := db.TableSizes(slots)
+		if req.GetSlots() != nil && owned != rows.Owned { // a slot may have left since the check above
+			return nil, errSlots
+		}
 		for _, name := range names {
-			size := &pb.InspectResponse_TableSize{Table: name}
-			for key, value := range rows.Rows(name, slotsOf(name), "", "") {
-				size.Rows++
-				size.Bytes += uint64(len(key) + len(value))
-			}
-			resp.Sizes = append(resp.Sizes, size)
+			resp.Sizes = append(resp.Sizes, &pb.InspectResponse_TableSize{
+				Table: name, Rows: uint64(sizes[name].Rows), Bytes: uint64(sizes[name].Bytes),
+			})
 		}
 	case !slices.Contains(names, table):
 		return nil, status.Errorf(codes.NotFound, "understudy: the group has no table %.200q; it has %s",
