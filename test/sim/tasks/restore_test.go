@@ -2,13 +2,19 @@ package tasks
 
 import (
 	"context"
+	"fmt"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
+	"google.golang.org/grpc"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/journal"
+	"github.com/understudy-rpc/understudy/replica"
+	"github.com/understudy-rpc/understudy/understudytest"
 )
 
 // The handler runs before the restore and again after it, when Rand returns other numbers.
@@ -54,4 +60,44 @@ func TestRestoreHoldsBackATaskWithARandomKey(t *testing.T) {
 			})
 		})
 	}
+}
+
+// An Env has a sequence of its own, which differs after a restore too.
+func TestRestoreHoldsBackATaskWithAKeyFromAnEnv(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
+		var env atomic.Pointer[replica.Env] // of the only replica's current process
+		reminder := understudy.NewTimer("reminder")
+		pay := func(ctx context.Context, key understudy.Path) error {
+			payout.Start(ctx, understudy.Key(key, "named"), wrapperspb.String("named"))
+			id := make([]byte, 8)
+			_, err := env.Load().Read(id)
+			payout.Start(ctx, understudy.Key(key, fmt.Sprintf("%x", id)), wrapperspb.String("random"))
+			return err
+		}
+
+		p := newProvider(t, 0)
+		g := &group{service: new(service), t: t}
+		release := g.release(payout.Handle(p.run("payout"), nil), reminder.Handle(pay))
+		release.Options = nil // an Env excludes keys
+		release.Register = func(r grpc.ServiceRegistrar) {
+			r.RegisterService(&serviceDesc, g.service)
+			env.Store(replica.NewEnv(r))
+		}
+		g.Cluster = release.Start(t, 1, understudytest.Journals(journal.Sync))
+		g.conn = g.Dial("client")
+
+		g.do("ann", func(ctx context.Context) { reminder.Set(ctx, "ann/1", understudy.Now(ctx).Add(2*time.Second)) })
+		snapshot, err := g.SaveSnapshot()
+		g.must(err)
+		time.Sleep(15 * time.Second)
+
+		g.PowerCut(0)
+		g.LoseDisk(0)
+		g.must(g.RestoreSnapshot(0, snapshot)())
+		time.Sleep(15 * time.Second)
+		p.wantExecuted("payout named", "payout random")
+		if got := g.timers(); got.Dead != 1 {
+			t.Errorf("the timers are %+v, want one dead letter", got)
+		}
+	})
 }

@@ -81,6 +81,7 @@ func (t *Turn) enterEnv() {
 	if t.source == nil {
 		t.source = new(envSource)
 		t.source.position.Reset(t.entry, append([]byte("env"), t.m.secret...)) // independent of understudy.Rand
+		t.env.EnvPosition = &t.source.position
 	}
 	env.source.Store(t.source)
 }
