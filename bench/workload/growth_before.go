@@ -19,6 +19,7 @@ const (
 // comparisonParts returns the parts that compare the working tree with g.base.
 func (g *growth) comparisonParts() []benchPart {
 	return []benchPart{
+		g.withBase("keys", g.compareKeys),
 		g.comparison("oneway_burst_x_before", (*growthTrial).measureBurst, 20_000),
 		g.comparison("outbox_stuck_x_before", (*growthTrial).measureStuckOutbox, 5000),
 		g.comparison("commit_stall_x_before", (*growthTrial).measureCommitStall, 100_000),
