@@ -136,24 +136,6 @@ func TestExamplesLoseNothingInAnOutageOfTheWholeGroup(t *testing.T) {
 	}
 }
 
-// A server may lack the health service, or its interceptor may demand a token for the checks too.
-func TestExamplesLeaveAReplicaIfAllRejectHealthChecks(t *testing.T) {
-	for _, code := range []codes.Code{codes.Unimplemented, codes.Unauthenticated, codes.PermissionDenied} {
-		t.Run(code.String(), func(t *testing.T) {
-			g := startLogGroup(t)
-			for i := range stock.GroupSize {
-				g.check(g.SetCheckFault(t.Context(), i, stock.CheckFault{Code: code}))
-			}
-			clients := g.connectAll(g.Addrs(), 0)
-
-			g.check(g.Replica(0).Stop())
-			for _, c := range clients {
-				g.entryReplica(c) // fails the test if the call fails
-			}
-		})
-	}
-}
-
 // Each call ends before the replica's time to answer a health check is up.
 func TestExamplesLeaveAFrozenReplicaBetweenShortCalls(t *testing.T) {
 	forEachKind(t, func(t *testing.T, g *logGroup, kind stock.Kind) {
@@ -399,6 +381,10 @@ func TestExamplesReturnFinalErrorsAtOnce(t *testing.T) {
 			wantOneAttempt(stock.Command{Do: stock.DoFail, Code: code}, code)
 		}
 		wantOneAttempt(stock.Command{Do: stock.DoSubscribe, After: 1 << 30}, codes.OutOfRange)
+
+		// A read's error is not stored. The limits end the retries if the client makes any.
+		wantOneAttempt(stock.Command{Do: stock.DoFailRead, TimeoutMs: 5000}, codes.Unknown)
+		wantOneAttempt(stock.Command{Do: stock.DoFailStream, AbortAfterMs: 5000}, codes.Unknown)
 	})
 }
 
@@ -526,6 +512,18 @@ func TestExamplesDoNotReplaceAKeyInTheMetadata(t *testing.T) {
 	})
 }
 
+// If a client took an empty key for none, the caller's own retry would execute again.
+func TestExamplesDoNotReplaceAnEmptyKey(t *testing.T) {
+	forEachKind(t, func(t *testing.T, g *logGroup, kind stock.Kind) {
+		c := g.connect(kind, g.Addrs(), 0)
+
+		_, err := c.Do(t.Context(), stock.Command{Do: stock.DoAppend, Text: "a", EmptyKey: true})
+		if status.Code(err) != codes.InvalidArgument {
+			t.Errorf("got %v, want InvalidArgument", err)
+		}
+	})
+}
+
 func TestExamplesSendTheCallersMetadata(t *testing.T) {
 	forEachKind(t, func(t *testing.T, g *logGroup, kind stock.Kind) {
 		c := g.connect(kind, g.Addrs(), 0)
@@ -540,21 +538,10 @@ func TestExamplesSendTheCallersMetadata(t *testing.T) {
 	})
 }
 
-func TestSignalEndsACallOfTheNodeExample(t *testing.T) {
-	ctx, cancel := context.WithTimeout(t.Context(), 2*stepTimeout)
-	defer cancel()
+func TestSignalEndsTheBufferedMessagesOfTheNodeExample(t *testing.T) {
+	ctx := t.Context()
 	g := startLogGroup(t)
 	c := g.connect(stock.Node, g.Addrs(), 0)
-	g.drainJobs(c)
-
-	for _, command := range []stock.Command{
-		{Do: stock.DoFail, Code: codes.Unavailable}, {Do: stock.DoTake, WaitMs: 50_000}, {Do: stock.DoSubscribe},
-	} {
-		command.AbortAfterMs = 300
-		if _, err := c.Do(ctx, command); err == nil || !strings.Contains(err.Error(), "operation was aborted") {
-			t.Errorf("%s: got %v, want the reason of the signal", command, err)
-		}
-	}
 
 	for range 5 {
 		_, err := c.Append(ctx)

@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/rand"
 	"fmt"
+	"os"
 	"path/filepath"
 	"slices"
 	"sync"
@@ -42,9 +43,17 @@ const (
 	DoBlock     = "block"     // blocks the event loop, or all threads: WaitMs
 	DoClose     = "close"     // closes the client, but does not end the process
 
+	DoFailRead   = "fail-read"   // calls FailRead
+	DoFailStream = "fail-stream" // subscribes to FailStream
+
 	// DoAbortReading aborts a subscription at its first message, and replies with the Number of
 	// messages that it has yielded. Only Node has it.
 	DoAbortReading = "abort-reading"
+
+	// DoBreakLog makes the client's log function throw from now on. Only Node has it.
+	DoBreakLog = "break-log"
+	// DoCountThreads replies with the Number of threads, including its own. Only Python has it.
+	DoCountThreads = "count-threads"
 
 	doConnect = "connect"
 )
@@ -66,7 +75,9 @@ type Command struct {
 	// These apply to every call and subscription.
 	Token        string `json:"token,omitempty"`        // sent as metadata
 	MetadataKey  string `json:"metadataKey,omitempty"`  // sent as the metadata idempotency-key, instead of Token
-	AbortAfterMs int    `json:"abortAfterMs,omitempty"` // only in Node
+	AbortAfterMs int    `json:"abortAfterMs,omitempty"` // cancels it, which fails the command
+	Async        bool   `json:"async,omitempty"`        // in Python, uses the methods for coroutines
+	EmptyKey     bool   `json:"emptyKey,omitempty"`     // passes "" as the key
 
 	Addresses  []string `json:"addresses,omitempty"`
 	TLS        string   `json:"tls,omitempty"`
@@ -141,14 +152,24 @@ func (c *Client) Append(ctx context.Context) (Reply, error) {
 	return c.Do(ctx, Command{Do: DoAppend, Text: rand.Text()})
 }
 
+// Dial replaces the process's client by one for addrs. It makes no call.
+func (c *Client) Dial(ctx context.Context, addrs []string) error {
+	_, err := c.Do(ctx, Command{Do: doConnect, Addresses: addrs, RoundRobin: c.roundRobin,
+		TLS: filepath.Join(c.config.Dir, clientTLS), ServerName: c.config.Service})
+	return err
+}
+
+// ReadLog returns what the group's processes of this kind have written to standard error.
+func (c *Client) ReadLog() (string, error) {
+	log, err := os.ReadFile(filepath.Join(c.config.Dir, c.Name+".log"))
+	return string(log), err
+}
+
 // Connect connects to one address of each replica. A client chooses its replica at random, so
 // Connect repeats that until an entry that it appends has entered the group at the given replica.
 func (c *Client) Connect(ctx context.Context, addrs []string, replica int) error {
-	connect := Command{Do: doConnect, Addresses: addrs, RoundRobin: c.roundRobin,
-		TLS: filepath.Join(c.config.Dir, clientTLS), ServerName: c.config.Service}
-
 	return process.Poll(ctx, stepTimeout, func() error {
-		if _, err := c.Do(ctx, connect); err != nil {
+		if err := c.Dial(ctx, addrs); err != nil {
 			return err
 		}
 		if c.roundRobin {

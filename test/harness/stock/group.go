@@ -179,6 +179,7 @@ func (g *Group) Received(ctx context.Context) (sum Received, _ error) {
 		}
 		sum.Calls += report.Received.Calls
 		sum.WithToken += report.Received.WithToken
+		sum.Open += report.Received.Open
 		sum.Checks += report.Received.Checks
 	}
 	return sum, nil

@@ -53,6 +53,7 @@ type Received struct {
 	Checks    int64 // health checks
 	Calls     int64 // all others
 	WithToken int64 // those with the metadata token
+	Open      int64 // those of Calls that have not ended
 }
 
 // An Agent is the part of a replica process that a [Group] controls.
@@ -60,7 +61,7 @@ type Agent struct {
 	name       atomic.Pointer[string]
 	checkFault atomic.Pointer[CheckFault]
 
-	checks, calls, withToken atomic.Int64
+	checks, calls, withToken, open atomic.Int64
 
 	takeGate              sync.RWMutex // write-locked while calls of Take are held
 	openTakes, endedTakes atomic.Int64
@@ -105,6 +106,8 @@ func (a *Agent) count(ctx context.Context, info *tap.Info) (context.Context, err
 		a.checks.Add(1)
 	} else {
 		a.calls.Add(1)
+		a.open.Add(1)
+		context.AfterFunc(ctx, func() { a.open.Add(-1) })
 	}
 	if len(info.Header.Get("token")) > 0 {
 		a.withToken.Add(1)
@@ -150,8 +153,10 @@ func (a *Agent) Start(r *replica.Replica, out io.Writer) {
 		s := r.Status()
 		return replicaReport{
 			IsPrimary: s.Role == replica.RolePrimary, InSync: len(s.InSync), NotReadyReason: s.NotReadyReason,
-			Received: Received{Calls: a.calls.Load(), Checks: a.checks.Load(), WithToken: a.withToken.Load()},
-			Takes:    Takes{Open: a.openTakes.Load(), Ended: a.endedTakes.Load()},
+			Received: Received{
+				Calls: a.calls.Load(), Checks: a.checks.Load(), WithToken: a.withToken.Load(), Open: a.open.Load(),
+			},
+			Takes: Takes{Open: a.openTakes.Load(), Ended: a.endedTakes.Load()},
 		}, err
 	}
 

@@ -34,12 +34,13 @@ let client;
 // Its event tick follows each tick of the client's timer, which has the same interval.
 const clock = new EventEmitter();
 let ticker;
+let log = console.warn;
 
 const commands = {
   connect({ addresses, tls, serverName, roundRobin }) {
     client?.close();
     const Client = roundRobin ? RoundRobin : Replicas;
-    client = new Client({ addresses, credentials: loadTls(tls), serverName });
+    client = new Client({ addresses, credentials: loadTls(tls), serverName, log: (line) => log(line) });
     clearInterval(ticker);
     ticker = setInterval(() => clock.emit('tick'), 250);
   },
@@ -54,6 +55,20 @@ const commands = {
 
   fail({ code }, options) {
     return client.call(Log.service.Fail, { code }, options);
+  },
+
+  'fail-read'(_, options) {
+    return client.call(Log.service.FailRead, {}, options);
+  },
+
+  async 'fail-stream'(_, options) {
+    await Array.fromAsync(client.subscribe(Log.service.FailStream, () => ({}), options));
+  },
+
+  'break-log'() {
+    log = () => {
+      throw new Error('the log is broken');
+    };
   },
 
   'wait-fail'({ code }, options) {
@@ -101,8 +116,8 @@ const commands = {
   },
 };
 
-function callOptions({ timeoutMs, key, token, metadataKey, abortAfterMs }) {
-  const options = { timeoutMs, key };
+function callOptions({ timeoutMs, key, token, metadataKey, abortAfterMs, emptyKey }) {
+  const options = { timeoutMs, key: emptyKey ? '' : key };
   if (token) {
     options.metadata = new grpc.Metadata();
     options.metadata.set('token', token);

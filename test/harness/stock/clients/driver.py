@@ -1,18 +1,21 @@
 """Executes the commands of client.go with replicas.py, or with round_robin.py."""
 
+import asyncio
 import ctypes
 import json
 import os
 import sys
 import threading
 import traceback
+from collections.abc import Awaitable
+from typing import Any
 
 import grpc
 
 import round_robin
-from log_pb2 import AppendRequest, FailRequest, SubscribeRequest, TakeRequest
+from log_pb2 import AppendRequest, Entry, FailRequest, SubscribeRequest, TakeRequest
 from log_pb2_grpc import LogStub
-from replicas import Replicas, load_tls
+from replicas import Cancellation, Replicas, load_tls
 
 CODES = {code.value[0]: code for code in grpc.StatusCode}
 
@@ -53,7 +56,19 @@ class Driver:
         return self.client.call("Append", request, **call_options(c))
 
     def fail(self, c):
-        return self.client.call("Fail", FailRequest(code=c.get("code")), **call_options(c))
+        request = FailRequest(code=c.get("code"))
+        if c.get("async"):
+            return run_task(c, self.client.call_async("Fail", request, **call_options(c)))
+        return self.client.call("Fail", request, **call_options(c))
+
+    def fail_read(self, c: dict[str, Any]) -> Entry:
+        return self.client.call("FailRead", FailRequest(), **call_options(c))
+
+    def fail_stream(self, c: dict[str, Any]) -> None:
+        list(self.client.subscribe("FailStream", lambda _: FailRequest(), **call_options(c)))
+
+    def count_threads(self, _: dict[str, Any]) -> Entry:
+        return Entry(number=threading.active_count())
 
     def wait_fail(self, c):
         return self.client.wait_for("Fail", FailRequest(code=c.get("code")))
@@ -62,7 +77,10 @@ class Driver:
         options = call_options(c)
         if "code" in c:
             options["empty_code"] = CODES[c["code"]]
-        return self.client.wait_for("Take", TakeRequest(wait_ms=c["waitMs"], code=c.get("code")), **options)
+        request = TakeRequest(wait_ms=c["waitMs"], code=c.get("code"))
+        if c.get("async"):
+            return run_task(c, self.client.wait_for_async("Take", request, **options))
+        return self.client.wait_for("Take", request, **options)
 
     def take_once(self, c):
         return self.client.call("Take", TakeRequest(wait_ms=c["waitMs"]))
@@ -71,6 +89,12 @@ class Driver:
         def next_request(last):
             return SubscribeRequest(after=last.number if last else c.get("after"))
 
+        async def follow() -> None:
+            async for entry in self.client.subscribe_async("Subscribe", next_request, **call_options(c)):
+                send(subscriber=c["subscriber"], **fields(entry))
+
+        if c.get("async"):
+            return run_task(c, follow())
         for entry in self.client.subscribe("Subscribe", next_request, **call_options(c)):
             send(subscriber=c["subscriber"], **fields(entry))
 
@@ -89,7 +113,17 @@ def call_options(command):
         options["metadata"] = [("token", command["token"])]
     if "metadataKey" in command:
         options["metadata"] = [("idempotency-key", command["metadataKey"])]
+    if command.get("emptyKey"):
+        options["key"] = ""
+    if "abortAfterMs" in command and not command.get("async"):
+        options["cancellation"] = Cancellation()
+        threading.Timer(command["abortAfterMs"] / 1000, options["cancellation"].cancel).start()
     return options
+
+
+def run_task(command: dict[str, Any], task: Awaitable[Any]) -> Any:
+    timeout = command["abortAfterMs"] / 1000 if "abortAfterMs" in command else None
+    return asyncio.run(asyncio.wait_for(task, timeout))
 
 
 def fields(entry):

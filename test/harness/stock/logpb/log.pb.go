@@ -304,12 +304,15 @@ const file_log_proto_rawDesc = "" +
 	"\await_ms\x18\x01 \x01(\rR\x06waitMs\x12\x12\n" +
 	"\x04code\x18\x02 \x01(\rR\x04code\"!\n" +
 	"\vFailRequest\x12\x12\n" +
-	"\x04code\x18\x01 \x01(\rR\x04code2\xc2\x01\n" +
+	"\x04code\x18\x01 \x01(\rR\x04code2\xac\x02\n" +
 	"\x03Log\x12,\n" +
 	"\x06Append\x12\x14.stock.AppendRequest\x1a\f.stock.Entry\x129\n" +
 	"\tSubscribe\x12\x17.stock.SubscribeRequest\x1a\f.stock.Entry\"\x03\x90\x02\x010\x01\x12(\n" +
 	"\x04Take\x12\x12.stock.TakeRequest\x1a\f.stock.Entry\x12(\n" +
-	"\x04Fail\x12\x12.stock.FailRequest\x1a\f.stock.EntryB?Z=github.com/understudy-rpc/understudy/test/harness/stock/logpbb\x06proto3"
+	"\x04Fail\x12\x12.stock.FailRequest\x1a\f.stock.Entry\x121\n" +
+	"\bFailRead\x12\x12.stock.FailRequest\x1a\f.stock.Entry\"\x03\x90\x02\x01\x125\n" +
+	"\n" +
+	"FailStream\x12\x12.stock.FailRequest\x1a\f.stock.Entry\"\x03\x90\x02\x010\x01B?Z=github.com/understudy-rpc/understudy/test/harness/stock/logpbb\x06proto3"
 
 var (
 	file_log_proto_rawDescOnce sync.Once
@@ -336,12 +339,16 @@ var file_log_proto_depIdxs = []int32{
 	2, // 1: stock.Log.Subscribe:input_type -> stock.SubscribeRequest
 	3, // 2: stock.Log.Take:input_type -> stock.TakeRequest
 	4, // 3: stock.Log.Fail:input_type -> stock.FailRequest
-	0, // 4: stock.Log.Append:output_type -> stock.Entry
-	0, // 5: stock.Log.Subscribe:output_type -> stock.Entry
-	0, // 6: stock.Log.Take:output_type -> stock.Entry
-	0, // 7: stock.Log.Fail:output_type -> stock.Entry
-	4, // [4:8] is the sub-list for method output_type
-	0, // [0:4] is the sub-list for method input_type
+	4, // 4: stock.Log.FailRead:input_type -> stock.FailRequest
+	4, // 5: stock.Log.FailStream:input_type -> stock.FailRequest
+	0, // 6: stock.Log.Append:output_type -> stock.Entry
+	0, // 7: stock.Log.Subscribe:output_type -> stock.Entry
+	0, // 8: stock.Log.Take:output_type -> stock.Entry
+	0, // 9: stock.Log.Fail:output_type -> stock.Entry
+	0, // 10: stock.Log.FailRead:output_type -> stock.Entry
+	0, // 11: stock.Log.FailStream:output_type -> stock.Entry
+	6, // [6:12] is the sub-list for method output_type
+	0, // [0:6] is the sub-list for method input_type
 	0, // [0:0] is the sub-list for extension type_name
 	0, // [0:0] is the sub-list for extension extendee
 	0, // [0:0] is the sub-list for field type_name

@@ -19,10 +19,12 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Log_Append_FullMethodName    = "/stock.Log/Append"
-	Log_Subscribe_FullMethodName = "/stock.Log/Subscribe"
-	Log_Take_FullMethodName      = "/stock.Log/Take"
-	Log_Fail_FullMethodName      = "/stock.Log/Fail"
+	Log_Append_FullMethodName     = "/stock.Log/Append"
+	Log_Subscribe_FullMethodName  = "/stock.Log/Subscribe"
+	Log_Take_FullMethodName       = "/stock.Log/Take"
+	Log_Fail_FullMethodName       = "/stock.Log/Fail"
+	Log_FailRead_FullMethodName   = "/stock.Log/FailRead"
+	Log_FailStream_FullMethodName = "/stock.Log/FailStream"
 )
 
 // LogClient is the client API for Log service.
@@ -40,6 +42,10 @@ type LogClient interface {
 	Take(ctx context.Context, in *TakeRequest, opts ...grpc.CallOption) (*Entry, error)
 	// Fail returns a status at once, or an empty entry for the code OK.
 	Fail(ctx context.Context, in *FailRequest, opts ...grpc.CallOption) (*Entry, error)
+	// FailRead returns a plain Go error.
+	FailRead(ctx context.Context, in *FailRequest, opts ...grpc.CallOption) (*Entry, error)
+	// FailStream sends one entry, and then returns a plain Go error.
+	FailStream(ctx context.Context, in *FailRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[Entry], error)
 }
 
 type logClient struct {
@@ -99,6 +105,35 @@ func (c *logClient) Fail(ctx context.Context, in *FailRequest, opts ...grpc.Call
 	return out, nil
 }
 
+func (c *logClient) FailRead(ctx context.Context, in *FailRequest, opts ...grpc.CallOption) (*Entry, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(Entry)
+	err := c.cc.Invoke(ctx, Log_FailRead_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *logClient) FailStream(ctx context.Context, in *FailRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[Entry], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &Log_ServiceDesc.Streams[1], Log_FailStream_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[FailRequest, Entry]{ClientStream: stream}
+	if err := x.ClientStream.SendMsg(in); err != nil {
+		return nil, err
+	}
+	if err := x.ClientStream.CloseSend(); err != nil {
+		return nil, err
+	}
+	return x, nil
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Log_FailStreamClient = grpc.ServerStreamingClient[Entry]
+
 // LogServer is the server API for Log service.
 // All implementations must embed UnimplementedLogServer
 // for forward compatibility.
@@ -114,6 +149,10 @@ type LogServer interface {
 	Take(context.Context, *TakeRequest) (*Entry, error)
 	// Fail returns a status at once, or an empty entry for the code OK.
 	Fail(context.Context, *FailRequest) (*Entry, error)
+	// FailRead returns a plain Go error.
+	FailRead(context.Context, *FailRequest) (*Entry, error)
+	// FailStream sends one entry, and then returns a plain Go error.
+	FailStream(*FailRequest, grpc.ServerStreamingServer[Entry]) error
 	mustEmbedUnimplementedLogServer()
 }
 
@@ -135,6 +174,12 @@ func (UnimplementedLogServer) Take(context.Context, *TakeRequest) (*Entry, error
 }
 func (UnimplementedLogServer) Fail(context.Context, *FailRequest) (*Entry, error) {
 	return nil, status.Error(codes.Unimplemented, "method Fail not implemented")
+}
+func (UnimplementedLogServer) FailRead(context.Context, *FailRequest) (*Entry, error) {
+	return nil, status.Error(codes.Unimplemented, "method FailRead not implemented")
+}
+func (UnimplementedLogServer) FailStream(*FailRequest, grpc.ServerStreamingServer[Entry]) error {
+	return status.Error(codes.Unimplemented, "method FailStream not implemented")
 }
 func (UnimplementedLogServer) mustEmbedUnimplementedLogServer() {}
 func (UnimplementedLogServer) testEmbeddedByValue()             {}
@@ -222,6 +267,35 @@ func _Log_Fail_Handler(srv interface{}, ctx context.Context, dec func(interface{
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Log_FailRead_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(FailRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(LogServer).FailRead(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Log_FailRead_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(LogServer).FailRead(ctx, req.(*FailRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Log_FailStream_Handler(srv interface{}, stream grpc.ServerStream) error {
+	m := new(FailRequest)
+	if err := stream.RecvMsg(m); err != nil {
+		return err
+	}
+	return srv.(LogServer).FailStream(m, &grpc.GenericServerStream[FailRequest, Entry]{ServerStream: stream})
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Log_FailStreamServer = grpc.ServerStreamingServer[Entry]
+
 // Log_ServiceDesc is the grpc.ServiceDesc for Log service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -241,11 +315,20 @@ var Log_ServiceDesc = grpc.ServiceDesc{
 			MethodName: "Fail",
 			Handler:    _Log_Fail_Handler,
 		},
+		{
+			MethodName: "FailRead",
+			Handler:    _Log_FailRead_Handler,
+		},
 	},
 	Streams: []grpc.StreamDesc{
 		{
 			StreamName:    "Subscribe",
 			Handler:       _Log_Subscribe_Handler,
+			ServerStreams: true,
+		},
+		{
+			StreamName:    "FailStream",
+			Handler:       _Log_FailStream_Handler,
 			ServerStreams: true,
 		},
 	},
