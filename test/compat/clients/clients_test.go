@@ -27,8 +27,8 @@ var logDir = flag.String("logs", "", "directory for logs and configuration files
 func TestMain(m *testing.M) {
 	var err error
 	switch args := os.Args[1:]; {
-	case len(args) == 6 && args[0] == "replica":
-		err = runReplica(args[1], args[2], args[3], args[4], args[5])
+	case len(args) == 7 && args[0] == "replica":
+		err = runReplica(args[1], args[2], args[3], args[4], args[5], args[6])
 	case len(args) > 0 && args[0] == logReplica:
 		err = runLogReplica(args[1:])
 	case len(args) == 2 && args[0] == "client":
@@ -77,9 +77,9 @@ func run(ctx context.Context, g *group) error {
 // startClients checks each route, and starts a client in each language for it. The direct ones come
 // first.
 func startClients(ctx context.Context, g *group) (clients []*client, err error) {
+	_, _, err = g.awaitReady(ctx, query{})
 	nginx, nginxErr := g.startProxy("nginx")
 	haproxy, haproxyErr := g.startProxy("haproxy")
-	_, _, err = g.awaitReady(ctx, query{})
 	if err := errors.Join(nginxErr, haproxyErr, err); err != nil {
 		return nil, err
 	}

@@ -6,6 +6,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net"
 	"os"
 	"path/filepath"
 	"slices"
@@ -24,10 +25,11 @@ const (
 
 // group is the replica processes, which keep their addresses when they restart.
 type group struct {
-	launcher         *cluster.Launcher
-	dir              string
-	addrs, peerAddrs [groupSize]string
-	replicas         [groupSize]*process.Child[query, report]
+	launcher *cluster.Launcher
+	dir      string
+
+	addrs, peerAddrs, monitoringAddrs [groupSize]string
+	replicas                          [groupSize]*process.Child[query, report]
 }
 
 func (g *group) start() (err error) {
@@ -39,6 +41,9 @@ func (g *group) start() (err error) {
 			return err
 		}
 		if g.peerAddrs[i], err = process.FreeAddr(); err != nil {
+			return err
+		}
+		if g.monitoringAddrs[i], err = process.FreeAddr(); err != nil {
 			return err
 		}
 		if err := g.startReplica(i); err != nil {
@@ -54,8 +59,9 @@ func (g *group) startReplica(i int) error {
 	if err != nil {
 		return err
 	}
-	g.replicas[i] = cluster.Launch[query, report](g.launcher, process.Spec{Name: name, Stderr: log,
-		Args: []string{"replica", g.launcher.Target("clients"), g.dir, name, g.addrs[i], g.peerAddrs[i]}})
+	g.replicas[i] = cluster.Launch[query, report](g.launcher, process.Spec{Name: name, Stderr: log, Args: []string{
+		"replica", g.launcher.Target("clients"), g.dir, name, g.addrs[i], g.peerAddrs[i], g.monitoringAddrs[i],
+	}})
 	return nil
 }
 
@@ -68,8 +74,16 @@ func (g *group) startProxy(program string) (addr string, err error) {
 	if addr, err = process.FreeAddr(); err != nil {
 		return "", err
 	}
-	config := strings.NewReplacer("${LISTEN}", addr,
-		"${REPLICA0}", g.addrs[0], "${REPLICA1}", g.addrs[1], "${REPLICA2}", g.addrs[2]).Replace(string(template))
+	values := []string{"${LISTEN}", addr}
+	for i := range groupSize {
+		_, port, err := net.SplitHostPort(g.monitoringAddrs[i])
+		if err != nil {
+			return "", err
+		}
+		values = append(values, fmt.Sprintf("${REPLICA%d}", i), g.addrs[i])
+		values = append(values, fmt.Sprintf("${MONITORING_PORT%d}", i), port)
+	}
+	config := strings.NewReplacer(values...).Replace(string(template))
 	path := filepath.Join(g.dir, program+".conf")
 	if err := os.WriteFile(path, []byte(config), 0o600); err != nil {
 		return "", err

@@ -7,6 +7,7 @@ import (
 	"encoding/json"
 	"io"
 	"net"
+	"net/http"
 	"os"
 	"slices"
 	"strconv"
@@ -98,7 +99,7 @@ type report struct {
 }
 
 // runReplica serves until stdin is closed. Replicas forward calls over mutual TLS.
-func runReplica(target, tlsDir, name, addr, peerAddr string) error {
+func runReplica(target, tlsDir, name, addr, peerAddr, monitoringAddr string) error {
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
 	clientCreds, serverCreds, err := ledger.ReadTLS(tlsDir)
@@ -128,7 +129,24 @@ func runReplica(target, tlsDir, name, addr, peerAddr string) error {
 	if err != nil {
 		return err
 	}
+	monitoring, err := net.Listen("tcp", monitoringAddr)
+	if err != nil {
+		return err
+	}
+	go serveReadiness(r, monitoring)
 	return r.Serve(ctx, s, lis)
+}
+
+// serveReadiness answers the checks of HAProxy, as server.Main does.
+func serveReadiness(r *replica.Replica, lis net.Listener) {
+	mux := http.NewServeMux()
+	mux.HandleFunc("GET /readyz", func(w http.ResponseWriter, _ *http.Request) {
+		if reason := r.Status().NotReadyReason; reason != "" {
+			http.Error(w, reason, http.StatusServiceUnavailable)
+		}
+	})
+	web := &http.Server{Handler: mux, ReadTimeout: 10 * time.Second}
+	_ = web.Serve(lis) // if it fails, so do the checks
 }
 
 func answerQueries(ctx context.Context, r *replica.Replica, state *service) {
