@@ -2,6 +2,7 @@ package simulation
 
 import (
 	"context"
+	"slices"
 	"testing"
 	"time"
 
@@ -36,13 +37,20 @@ func (p *Plan) drawActivation() {
 func (p *Plan) canStartEarlier() bool {
 	hasOtherGroups := p.Second != nil || p.Shards != nil // wire.Protocol is global
 	finalizesLater := p.Upgrade != nil && p.Upgrade.Finalize
-	allowsHandovers := p.Scope != Backup && !p.OutageOnly && len(p.Faults) > 0
+	allowsHandovers := p.Scope != Backup && !p.OutageOnly && len(p.Faults) > 0 && !p.isolatesOnlyBackups()
 
 	// See startGroup. Such a group cannot restart its first replica before the others have started.
 	startsAlone := p.Keys != nil && p.Keys.Migrations.Count > 0
 	canRestart := !p.callsItself() && (!startsAlone || p.Disks != journal.InMemory)
 
 	return allowsHandovers && canRestart && !hasOtherGroups && !finalizesLater
+}
+
+// isolatesOnlyBackups reports whether the plan cuts off backups, and leaves the primary healthy. An
+// activation is a handover, so checkHealthyPrimary would no longer apply to the plan.
+func (p *Plan) isolatesOnlyBackups() bool {
+	isolates := slices.ContainsFunc(p.Faults, func(f Fault) bool { return f.Kind == isolate })
+	return isolates && !slices.ContainsFunc(p.Faults, Fault.affectsPrimary)
 }
 
 // newEarlierCluster creates a group with the first protocol, and upgrades its replicas.
