@@ -13,8 +13,8 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 
 	"github.com/understudy-rpc/understudy/election"
-	"github.com/understudy-rpc/understudy/internal/archive"
 	"github.com/understudy-rpc/understudy/internal/restore"
+	"github.com/understudy-rpc/understudy/internal/snapshot"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/journal"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -72,7 +72,7 @@ func (c *Cluster) SaveSnapshot() ([]byte, error) {
 		if err != nil {
 			return err
 		}
-		return archive.ReceiveChunks(&file, stream.Recv)
+		return snapshot.ReceiveChunks(&file, stream.Recv)
 	})
 	return file.Bytes(), err
 }

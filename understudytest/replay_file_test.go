@@ -24,7 +24,7 @@ import (
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/understudy-rpc/understudy"
-	"github.com/understudy-rpc/understudy/internal/archive"
+	"github.com/understudy-rpc/understudy/internal/snapshot"
 	"github.com/understudy-rpc/understudy/internal/testutil/fakedisk"
 	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
 	"github.com/understudy-rpc/understudy/internal/wire"
@@ -296,7 +296,7 @@ func (r recording) save(t *testing.T) string {
 
 	var file bytes.Buffer
 	header := &pb.SnapshotHeader{Secret: r.Owner.Secret, Skipped: r.skipped}
-	if err := archive.Write(&file, header, writeCheckpoint, r.Records); err != nil {
+	if err := snapshot.Write(&file, header, writeCheckpoint, r.Records); err != nil {
 		t.Fatal(err)
 	}
 	path := filepath.Join(t.TempDir(), "shop.snap")

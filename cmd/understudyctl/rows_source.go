@@ -18,12 +18,12 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 
 	"github.com/understudy-rpc/understudy/election"
-	"github.com/understudy-rpc/understudy/internal/archive"
 	"github.com/understudy-rpc/understudy/internal/checkpoint"
 	"github.com/understudy-rpc/understudy/internal/format"
 	"github.com/understudy-rpc/understudy/internal/inspect"
 	"github.com/understudy-rpc/understudy/internal/schema"
 	"github.com/understudy-rpc/understudy/internal/slot"
+	"github.com/understudy-rpc/understudy/internal/snapshot"
 	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -226,7 +226,7 @@ func loadSnapshot(path string) (_ inspectFunc, _ []*pb.Slot, err error) {
 
 // loadRows returns the rows of a snapshot file, and the header of its checkpoint.
 func loadRows(r *io.SectionReader) (*tables.DB, *pb.CheckpointHeader, error) {
-	a, err := archive.Open(r)
+	a, err := snapshot.Open(r)
 	if err != nil {
 		return nil, nil, err
 	}

@@ -15,8 +15,8 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/understudy-rpc/understudy/election"
-	"github.com/understudy-rpc/understudy/internal/archive"
 	"github.com/understudy-rpc/understudy/internal/durable"
+	"github.com/understudy-rpc/understudy/internal/snapshot"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
@@ -291,7 +291,7 @@ func (g *group) download(ctx context.Context, from election.Replica, req *pb.Sav
 		if err != nil {
 			return err
 		}
-		return archive.ReceiveChunks(w, stream.Recv)
+		return snapshot.ReceiveChunks(w, stream.Recv)
 	})
 }
 
@@ -328,7 +328,7 @@ func readSnapshotInfo(f *os.File) (*snapshotInfo, error) {
 	if err != nil {
 		return nil, err
 	}
-	a, err := archive.Open(io.NewSectionReader(f, 0, stat.Size()))
+	a, err := snapshot.Open(io.NewSectionReader(f, 0, stat.Size()))
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", f.Name(), err)
 	}
@@ -347,7 +347,7 @@ func readSnapshotInfo(f *os.File) (*snapshotInfo, error) {
 }
 
 // readLog updates s with the entries that follow the file's checkpoint.
-func (s *snapshotInfo) readLog(a *archive.Archive) error {
+func (s *snapshotInfo) readLog(a *snapshot.File) error {
 	for record, err := range a.Records {
 		if err != nil {
 			return err

@@ -12,7 +12,7 @@ import (
 
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/election"
-	"github.com/understudy-rpc/understudy/internal/archive"
+	"github.com/understudy-rpc/understudy/internal/snapshot"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/journal"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -76,7 +76,7 @@ func WriteJournal(w io.Writer, c journal.Contents) error {
 	defer file.Close()
 	o := c.Owner
 	header := &pb.SnapshotHeader{Group: o.Service, GroupId: o.Group, Replica: o.Replica, Secret: o.Secret}
-	return archive.Write(w, header, func(w io.Writer) error {
+	return snapshot.Write(w, header, func(w io.Writer) error {
 		_, err := io.Copy(w, io.NewSectionReader(file, 0, file.Size()))
 		return err
 	}, c.Records)
@@ -93,7 +93,7 @@ func Upload(
 	}
 	err = stream.Send(&pb.RestoreSnapshotRequest{Group: group, Replaces: replaces})
 	if err == nil {
-		err = write(archive.ChunkWriter(func(chunk []byte) error {
+		err = write(snapshot.ChunkWriter(func(chunk []byte) error {
 			return stream.Send(&pb.RestoreSnapshotRequest{Chunk: chunk})
 		}))
 	}

@@ -6,7 +6,7 @@ import (
 
 	"google.golang.org/grpc"
 
-	"github.com/understudy-rpc/understudy/internal/archive"
+	"github.com/understudy-rpc/understudy/internal/snapshot"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/rules/membership"
 	"github.com/understudy-rpc/understudy/replica/internal/transfer"
@@ -27,7 +27,7 @@ func (s *server) SaveSnapshot(
 		return toStatus(stream.Context(), stream.Context().Err())
 	}
 	send := func(ctx context.Context, timer *transfer.StallTimer) error {
-		return s.node.SaveSnapshot(ctx, req.GetAbortStreams(), archive.ChunkWriter(func(chunk []byte) error {
+		return s.node.SaveSnapshot(ctx, req.GetAbortStreams(), snapshot.ChunkWriter(func(chunk []byte) error {
 			timer.Reset()
 			return stream.Send(&pb.SaveSnapshotResponse{Chunk: chunk})
 		}))
@@ -49,7 +49,7 @@ func (s *server) RestoreSnapshot(
 	if _, err := s.member(req.GetGroup()); err != nil {
 		return err
 	}
-	receive := func(w io.Writer) error { return archive.ReceiveChunks(w, stream.Recv) }
+	receive := func(w io.Writer) error { return snapshot.ReceiveChunks(w, stream.Recv) }
 	id, err := s.node.RestoreSnapshot(stream.Context(), req.GetReplaces(), receive)
 	if err != nil {
 		return toStatus(stream.Context(), err)

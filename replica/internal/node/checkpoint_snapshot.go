@@ -5,7 +5,7 @@ import (
 	"fmt"
 	"io"
 
-	"github.com/understudy-rpc/understudy/internal/archive"
+	"github.com/understudy-rpc/understudy/internal/snapshot"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/core/member"
 )
@@ -56,5 +56,5 @@ func (n *Node) SaveSnapshot(ctx context.Context, abortStreams bool, w io.Writer)
 	header := &pb.SnapshotHeader{Group: n.group, Replica: in.self.Name, SavedAt: n.wall().UnixMicro(),
 		Versions: new(n.config.Versions.String()), Protocol: in.m.Status().Protocol}
 	header.GroupId, header.Secret = in.m.Identity()
-	return archive.Write(w, header, state.Write, nil)
+	return snapshot.Write(w, header, state.Write, nil)
 }

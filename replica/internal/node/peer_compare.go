@@ -14,7 +14,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/understudy-rpc/understudy/election"
-	"github.com/understudy-rpc/understudy/internal/archive"
+	"github.com/understudy-rpc/understudy/internal/snapshot"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
@@ -229,7 +229,7 @@ func (b *comparedBackup) describeRows(own executor.Sample) string {
 	r, w := io.Pipe()
 	defer r.Close()
 	_ = b.stream.Send(new(pb.HashStateRequest)) // Recv returns the cause of a failure
-	go func() { _ = w.CloseWithError(archive.ReceiveChunks(w, b.stream.Recv)) }()
+	go func() { _ = w.CloseWithError(snapshot.ReceiveChunks(w, b.stream.Recv)) }()
 	if text, err := own.Rows.Differences(r); err == nil && text != "" {
 		return " (" + text + ")"
 	}
@@ -287,7 +287,7 @@ func (p *peerServer) HashState(stream pb.Peer_HashStateServer) error {
 	if _, err := stream.Recv(); err != nil { // the primary needs no rows
 		return nil
 	}
-	return sample.Rows.Encode(archive.ChunkWriter(func(chunk []byte) error {
+	return sample.Rows.Encode(snapshot.ChunkWriter(func(chunk []byte) error {
 		return stream.Send(&pb.HashStateResponse{Chunk: chunk})
 	}))
 }

@@ -3,9 +3,9 @@ package node
 import (
 	"fmt"
 
-	"github.com/understudy-rpc/understudy/internal/archive"
 	"github.com/understudy-rpc/understudy/internal/checkpoint"
 	"github.com/understudy-rpc/understudy/internal/logs"
+	"github.com/understudy-rpc/understudy/internal/snapshot"
 	"github.com/understudy-rpc/understudy/replica/internal/quota"
 )
 
@@ -62,8 +62,8 @@ func (c *Config) stateQuota() int {
 	return c.StateQuota()
 }
 
-// checkArchiveFits returns an error if the tables in a snapshot file do not fit this replica.
-func (n *Node) checkArchiveFits(a *archive.Archive) error {
+// checkSnapshotFits returns an error if the tables in a snapshot file do not fit this replica.
+func (n *Node) checkSnapshotFits(a *snapshot.File) error {
 	c, err := checkpoint.Open(a.Checkpoint, a.Checkpoint.Size())
 	if err != nil {
 		return err

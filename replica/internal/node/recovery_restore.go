@@ -8,8 +8,8 @@ import (
 	"slices"
 
 	"github.com/understudy-rpc/understudy/election"
-	"github.com/understudy-rpc/understudy/internal/archive"
 	"github.com/understudy-rpc/understudy/internal/format"
+	"github.com/understudy-rpc/understudy/internal/snapshot"
 	"github.com/understudy-rpc/understudy/journal"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/core/member"
@@ -184,7 +184,7 @@ func (n *Node) RestoreSnapshot(ctx context.Context, old uint64, receive func(io.
 		return 0, err
 	}
 
-	a, err := n.openArchive(spool.Reader())
+	a, err := n.openSnapshot(spool.Reader())
 	if err != nil {
 		free()
 		if !in.m.Status().Joined { // a mistaken command is no fault of a replica that has a state
@@ -194,7 +194,7 @@ func (n *Node) RestoreSnapshot(ctx context.Context, old uint64, receive func(io.
 	}
 
 	plan := &startPlan{Plan: lifecycle.Plan{Replaces: old, Restores: true},
-		source: transfer.ArchiveJournal(a), origin: a.Header.GetGroupId(), skipped: a.Header.GetSkipped(), free: free}
+		source: transfer.SnapshotJournal(a), origin: a.Header.GetGroupId(), skipped: a.Header.GetSkipped(), free: free}
 	if err := n.restartWith(ctx, old, plan); err != nil {
 		return 0, err
 	}
@@ -205,16 +205,16 @@ func (n *Node) RestoreSnapshot(ctx context.Context, old uint64, receive func(io.
 	return id, nil
 }
 
-// openArchive opens a snapshot file, and checks that this replica may restore it.
-func (n *Node) openArchive(file *io.SectionReader) (*archive.Archive, error) {
-	a, err := archive.Open(file)
+// openSnapshot opens a snapshot file, and checks that this replica may restore it.
+func (n *Node) openSnapshot(file *io.SectionReader) (*snapshot.File, error) {
+	a, err := snapshot.Open(file)
 	if err != nil {
 		return nil, err
 	}
 	if err := n.config.checkArchive(a.Header); err != nil {
 		return nil, err
 	}
-	if err := n.checkArchiveFits(a); err != nil {
+	if err := n.checkSnapshotFits(a); err != nil {
 		return nil, err
 	}
 	if !n.current().m.Standing().MayDefineState() {
@@ -228,7 +228,7 @@ func (c *Config) checkArchive(h *pb.SnapshotHeader) error {
 	switch {
 	case h.GetGroupId() == 0 || len(h.GetSecret()) != secretSize:
 		// Every snapshot file has both, and its log cannot be authenticated without the secret.
-		return archive.ErrCorrupt
+		return snapshot.ErrCorrupt
 	case h.GetGroup() != c.Group:
 		return fmt.Errorf("replica: restore snapshot: it belongs to group %q, not to %q", h.GetGroup(), c.Group)
 	case h.GetProtocol() > c.Protocol:

@@ -7,10 +7,10 @@ import (
 
 	"google.golang.org/grpc"
 
-	"github.com/understudy-rpc/understudy/internal/archive"
 	"github.com/understudy-rpc/understudy/internal/checkpoint"
 	"github.com/understudy-rpc/understudy/internal/format"
 	"github.com/understudy-rpc/understudy/internal/replay"
+	"github.com/understudy-rpc/understudy/internal/snapshot"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -22,7 +22,7 @@ import (
 // calls, and thereby repeat their side effects.
 type replayFile struct {
 	*executor.Tracer
-	file     *archive.Archive
+	file     *snapshot.File
 	seal     *wire.Seal
 	protocol uint32 // the newest one that this build knows
 }
@@ -33,13 +33,13 @@ func (n *Node) openReplayFile(s *grpc.Server, r *io.SectionReader) (replay.File,
 		return nil, err
 	}
 
-	file, err := archive.Open(r)
+	file, err := snapshot.Open(r)
 	if err != nil {
 		return nil, err
 	}
 	secret := file.Header.GetSecret()
 	if len(secret) != secretSize {
-		return nil, archive.ErrCorrupt
+		return nil, snapshot.ErrCorrupt
 	}
 
 	c, err := checkpoint.Open(file.Checkpoint, file.Checkpoint.Size())
@@ -101,7 +101,7 @@ func (f *replayFile) Save(w io.Writer) error {
 	if err != nil {
 		return err
 	}
-	return archive.Write(w, f.file.Header, state.Write, nil)
+	return snapshot.Write(w, f.file.Header, state.Write, nil)
 }
 
 // protocolState returns the epochs and the sessions at the end of the file. The tracer does not
@@ -217,14 +217,14 @@ func (f *replayFile) nextEntries(record wal.Record) ([]executor.Entry, error) {
 			continue
 		}
 		if o.OrderNum > next {
-			return nil, fmt.Errorf("%w: it lacks entry %d", archive.ErrCorrupt, next)
+			return nil, fmt.Errorf("%w: it lacks entry %d", snapshot.ErrCorrupt, next)
 		}
 
 		e := executor.Entry{Ordered: o}
 		if o.Kind.HasMessage() {
 			message, ok := messages[o.Message()]
 			if !ok || message.Digest != o.Digest {
-				return nil, fmt.Errorf("%w: it lacks the message of entry %d", archive.ErrCorrupt, next)
+				return nil, fmt.Errorf("%w: it lacks the message of entry %d", snapshot.ErrCorrupt, next)
 			}
 			e.Logged = message
 		}

@@ -5,7 +5,7 @@
 //
 //	a donor                          [Stager.Fetch]
 //	a journal, own or an old group's [FromJournal], optionally followed by [FetchLog]
-//	a snapshot file                  [ArchiveJournal], then as a journal
+//	a snapshot file                  [SnapshotJournal], then as a journal
 //
 // A further source only has to write its checkpoint through [Stager.Stage].
 package transfer

@@ -11,8 +11,8 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/understudy-rpc/understudy/internal/archive"
 	"github.com/understudy-rpc/understudy/internal/checkpoint"
+	"github.com/understudy-rpc/understudy/internal/snapshot"
 	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -85,7 +85,7 @@ func (s *Sender) Send(write func(io.Writer) error) error {
 	s.writing.Store(true)
 	defer s.writing.Store(false)
 	var sendErr error
-	err := write(archive.ChunkWriter(func(chunk []byte) error {
+	err := write(snapshot.ChunkWriter(func(chunk []byte) error {
 		s.advanced.Store(true)
 		// chunk needs no copy: the stream encodes it before returning, and the peer server has no
 		// stats handler that could read it later.

@@ -11,7 +11,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/election/record"
-	"github.com/understudy-rpc/understudy/internal/archive"
+	"github.com/understudy-rpc/understudy/internal/snapshot"
 	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/journal/disk"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -40,7 +40,7 @@ type files struct {
 	journal  savedJournal
 	record   record.Record
 	snapshot []byte
-	archive  *archive.Archive // of snapshot
+	archive  *snapshot.File // of snapshot
 }
 
 func readFiles(t *testing.T, dir string) (f files) {
@@ -54,7 +54,7 @@ func readFiles(t *testing.T, dir string) (f files) {
 	check(t, err)
 	f.snapshot, err = os.ReadFile(filepath.Join(dir, snapshotFile))
 	check(t, err)
-	f.archive, err = archive.Open(io.NewSectionReader(bytes.NewReader(f.snapshot), 0, int64(len(f.snapshot))))
+	f.archive, err = snapshot.Open(io.NewSectionReader(bytes.NewReader(f.snapshot), 0, int64(len(f.snapshot))))
 	check(t, err)
 	return f
 }

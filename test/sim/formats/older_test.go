@@ -10,9 +10,9 @@ import (
 	"testing/synctest"
 
 	"github.com/understudy-rpc/understudy/election"
-	"github.com/understudy-rpc/understudy/internal/archive"
 	"github.com/understudy-rpc/understudy/internal/checkpoint"
 	"github.com/understudy-rpc/understudy/internal/format"
+	"github.com/understudy-rpc/understudy/internal/snapshot"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/understudytest"
@@ -58,11 +58,11 @@ func TestOlderSnapshotIsRefused(t *testing.T) {
 		c.Kill(0)
 		before := c.View().Group
 
-		a, err := archive.Open(io.NewSectionReader(bytes.NewReader(current), 0, int64(len(current))))
+		a, err := snapshot.Open(io.NewSectionReader(bytes.NewReader(current), 0, int64(len(current))))
 		check(t, err)
 		a.Header.Protocol = olderProtocol
 		var older bytes.Buffer
-		check(t, archive.Write(&older, a.Header, func(w io.Writer) error {
+		check(t, snapshot.Write(&older, a.Header, func(w io.Writer) error {
 			return writeOlderCheckpoint(w, a.Checkpoint, a.Checkpoint.Size())
 		}, nil))
 

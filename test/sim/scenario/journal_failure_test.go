@@ -16,7 +16,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/understudy-rpc/understudy"
-	"github.com/understudy-rpc/understudy/internal/archive"
+	"github.com/understudy-rpc/understudy/internal/snapshot"
 	"github.com/understudy-rpc/understudy/internal/testutil/fakedisk"
 	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
 	disks "github.com/understudy-rpc/understudy/journal"
@@ -119,7 +119,7 @@ func (g *diskGroup) saveSnapshot(i int) []byte {
 	stream, err := adminOf(g.t, g.Cluster, i).SaveSnapshot(g.t.Context(),
 		&pb.SaveSnapshotRequest{Group: "test", AbortStreams: true})
 	if err == nil {
-		err = archive.ReceiveChunks(&file, stream.Recv)
+		err = snapshot.ReceiveChunks(&file, stream.Recv)
 	}
 	wantOutcome(g.t, err, "")
 	return file.Bytes()

@@ -22,7 +22,7 @@ import (
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/understudy-rpc/understudy"
-	"github.com/understudy-rpc/understudy/internal/archive"
+	"github.com/understudy-rpc/understudy/internal/snapshot"
 	"github.com/understudy-rpc/understudy/internal/tables"
 	disks "github.com/understudy-rpc/understudy/journal"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -417,7 +417,7 @@ func (g *rowGroup) saveAll(shards []shard, before func(i int)) (files [2]bytes.B
 		if err != nil {
 			return err
 		}
-		return archive.ReceiveChunks(&files[i], stream.Recv)
+		return snapshot.ReceiveChunks(&files[i], stream.Recv)
 	})
 	return files, err
 }

@@ -14,8 +14,8 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/understudy-rpc/understudy"
-	"github.com/understudy-rpc/understudy/internal/archive"
 	"github.com/understudy-rpc/understudy/internal/checkpoint"
+	"github.com/understudy-rpc/understudy/internal/snapshot"
 	"github.com/understudy-rpc/understudy/internal/testutil/fakedisk"
 	disks "github.com/understudy-rpc/understudy/journal"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -29,7 +29,7 @@ func saveSnapshot(t testing.TB, c *understudytest.Cluster, abortStreams bool) ([
 	stream, err := adminOf(t, c, c.Primary()).SaveSnapshot(t.Context(),
 		&pb.SaveSnapshotRequest{Group: c.Replica(0).Status().Group, AbortStreams: abortStreams})
 	if err == nil {
-		err = archive.ReceiveChunks(&b, stream.Recv)
+		err = snapshot.ReceiveChunks(&b, stream.Recv)
 	}
 	return b.Bytes(), err
 }
@@ -234,7 +234,7 @@ func TestSnapshotRestoreRefusalsChangeNothing(t *testing.T) {
 			var b bytes.Buffer
 			h.GroupId = 1
 			h.Secret = make([]byte, 32)
-			wantOutcome(t, archive.Write(&b, h, func(w io.Writer) error {
+			wantOutcome(t, snapshot.Write(&b, h, func(w io.Writer) error {
 				return checkpoint.Write(w, nil, func(io.Writer) error { return nil })
 			}, nil), "")
 			return b.Bytes()

@@ -14,7 +14,7 @@ import (
 
 	"filippo.io/age"
 
-	snapshotfile "github.com/understudy-rpc/understudy/internal/archive"
+	snapshotfile "github.com/understudy-rpc/understudy/internal/snapshot"
 	"github.com/understudy-rpc/understudy/internal/testutil/fakedisk"
 	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/journal/archive"

@@ -15,7 +15,7 @@ import (
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/understudy-rpc/understudy"
-	"github.com/understudy-rpc/understudy/internal/archive"
+	snapshotfile "github.com/understudy-rpc/understudy/internal/snapshot"
 	"github.com/understudy-rpc/understudy/journal"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica"
@@ -179,7 +179,7 @@ func (r *run) trySaveSnapshot(ctx context.Context) ([]byte, error) {
 		if err != nil {
 			return err
 		}
-		return archive.ReceiveChunks(&file, stream.Recv)
+		return snapshotfile.ReceiveChunks(&file, stream.Recv)
 	})
 	if err != nil {
 		return nil, err

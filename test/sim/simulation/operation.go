@@ -15,8 +15,8 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/understudy-rpc/understudy"
-	"github.com/understudy-rpc/understudy/internal/archive"
 	"github.com/understudy-rpc/understudy/internal/restore"
+	snapshotfile "github.com/understudy-rpc/understudy/internal/snapshot"
 	"github.com/understudy-rpc/understudy/internal/testutil/fakedisk"
 	"github.com/understudy-rpc/understudy/journal"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -350,7 +350,7 @@ func (r *run) saveSnapshot() []byte {
 		if err != nil {
 			return err
 		}
-		return archive.ReceiveChunks(&file, stream.Recv)
+		return snapshotfile.ReceiveChunks(&file, stream.Recv)
 	}
 	r.retry("save a snapshot", func(ctx context.Context) error {
 		view := r.cluster.View()

@@ -1,4 +1,4 @@
-// Package archive encodes snapshot files, from which an operator can re-create a group.
+// Package snapshot encodes snapshot files, from which an operator can re-create a group.
 //
 //	magic       8 bytes: a magic string and the format version, which is added to '0'
 //	header      a length-prefixed SnapshotHeader
@@ -7,7 +7,7 @@
 //	footer      the length of the checkpoint, and the SHA-256 of all preceding bytes
 //
 // Lengths are little-endian 64-bit integers.
-package archive
+package snapshot
 
 import (
 	"bufio"
@@ -41,7 +41,7 @@ var (
 	ErrCorrupt = errors.New("the snapshot is truncated or corrupt")
 )
 
-// Write writes an archive in one pass. records may be nil. Open rejects partial output.
+// Write writes a snapshot file in one pass. records may be nil. Open rejects partial output.
 func Write(
 	w io.Writer, header *pb.SnapshotHeader, writeCheckpoint func(io.Writer) error, records iter.Seq2[[]byte, error],
 ) error {
@@ -72,8 +72,8 @@ func Write(
 	return err
 }
 
-// Archive is a verified snapshot file.
-type Archive struct {
+// File is a verified snapshot file.
+type File struct {
 	Header           *pb.SnapshotHeader
 	CheckpointHeader *pb.CheckpointHeader // the library's part of the checkpoint
 	Checkpoint       *io.SectionReader
@@ -83,13 +83,13 @@ type Archive struct {
 }
 
 // Open verifies all of r, which must not change while the result is in use.
-func Open(r *io.SectionReader) (*Archive, error) {
+func Open(r *io.SectionReader) (*File, error) {
 	footer, err := verify(r)
 	if err != nil {
 		return nil, err
 	}
 	body := io.NewSectionReader(r, 0, r.Size()-footerSize)
-	a := &Archive{Header: new(pb.SnapshotHeader), Checksum: footer[lengthSize:]}
+	a := &File{Header: new(pb.SnapshotHeader), Checksum: footer[lengthSize:]}
 	header, start, err := readField(body, int64(magicSize))
 	if err != nil {
 		return nil, err
@@ -145,7 +145,7 @@ func verify(r *io.SectionReader) ([]byte, error) {
 }
 
 // Records iterates over the journal records, and stops after an error.
-func (a *Archive) Records(yield func([]byte, error) bool) {
+func (a *File) Records(yield func([]byte, error) bool) {
 	for offset := int64(0); offset < a.records.Size(); {
 		record, next, err := readField(a.records, offset)
 		if !yield(record, err) || err != nil {

@@ -1,4 +1,4 @@
-package archive
+package snapshot
 
 import (
 	"bytes"
@@ -23,7 +23,7 @@ func sample(t *testing.T) []byte {
 	return b.Bytes()
 }
 
-func read(b []byte) (a *Archive, records []string, err error) {
+func read(b []byte) (a *File, records []string, err error) {
 	if a, err = Open(io.NewSectionReader(bytes.NewReader(b), 0, int64(len(b)))); err != nil {
 		return nil, nil, err
 	}

@@ -3,28 +3,28 @@ package transfer
 import (
 	"io"
 
-	"github.com/understudy-rpc/understudy/internal/archive"
+	"github.com/understudy-rpc/understudy/internal/snapshot"
 	"github.com/understudy-rpc/understudy/journal"
 )
 
-// ArchiveJournal presents a snapshot file as a journal, which discards appended records.
-func ArchiveJournal(a *archive.Archive) journal.Journal { return &archiveJournal{archive: a} }
+// SnapshotJournal presents a snapshot file as a journal, which discards appended records.
+func SnapshotJournal(a *snapshot.File) journal.Journal { return &snapshotJournal{file: a} }
 
-type archiveJournal struct {
+type snapshotJournal struct {
 	journal.Memory
-	archive *archive.Archive
+	file *snapshot.File
 }
 
 // Load implements journal.Journal.
-func (j *archiveJournal) Load() (journal.Contents, error) {
-	h := j.archive.Header
+func (j *snapshotJournal) Load() (journal.Contents, error) {
+	h := j.file.Header
 	return journal.Contents{
 		Owner: journal.Owner{
 			Group: h.GetGroupId(), Service: h.GetGroup(), Replica: h.GetReplica(), Secret: h.GetSecret(),
 		},
 		Incarnations: []uint64{0}, // unknown, but a journal without any counts as empty
-		Checkpoint:   func() (journal.File, error) { return sectionFile{j.archive.Checkpoint}, nil },
-		Records:      j.archive.Records,
+		Checkpoint:   func() (journal.File, error) { return sectionFile{j.file.Checkpoint}, nil },
+		Records:      j.file.Records,
 	}, nil
 }
 
