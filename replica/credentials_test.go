@@ -234,36 +234,6 @@ func TestTokenIsNotSentOnAnotherConnection(t *testing.T) {
 	})
 }
 
-// olderReplicaStream makes a replica look like one of a release that ignores credentials.
-type olderReplicaStream struct{ grpc.ClientStream }
-
-func (s olderReplicaStream) RecvMsg(v any) error {
-	err := s.ClientStream.RecvMsg(v)
-	if resp, ok := v.(*pb.AttachResponse); ok && resp.GetWelcome() != nil {
-		resp.Welcome.AcceptsCredentials = false
-	}
-	return err
-}
-
-func TestCallsWithCredentialsRemainRPCsAtOlderReplica(t *testing.T) {
-	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
-		s := newMuxEnv(t, nil, checksPingTokens)
-		conn := s.dial(t, grpc.WithChainStreamInterceptor(func(ctx context.Context, desc *grpc.StreamDesc,
-			conn *grpc.ClientConn, method string, next grpc.Streamer, opts ...grpc.CallOption,
-		) (grpc.ClientStream, error) {
-			stream, err := next(ctx, desc, conn, method, opts...)
-			return olderReplicaStream{stream}, err
-		}))
-
-		callAsUsers(t, conn, 10*time.Millisecond, grpc.PerRPCCredentials(contextToken{}))
-		mustSend(t, conn, "no token")
-		if n := s.c.Replica(0).Status().Multiplexed; n != 1 {
-			t.Errorf("%d calls were multiplexed, want only the one without a token", n)
-		}
-	})
-}
-
 // withStreamHeader adds a header with the value "stream's" to every stream but those of the method
 // skip, which may be empty.
 func withStreamHeader(key, skip string) grpc.DialOption {

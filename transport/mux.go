@@ -41,7 +41,7 @@ func (r *request) enableMux(ctx context.Context, c *serviceConn, cl *client.Clie
 		return
 	}
 
-	on, granted := cl.UseGrant(&r.Request, creds.exist())
+	on, granted := cl.UseGrant(&r.Request)
 	if !granted {
 		return
 	}

@@ -47,7 +47,7 @@ func (l *Link) SetConn(conn any, meter *traffic.Meter) {
 
 // UseGrant reports whether r may be multiplexed, and on which connection. That needs a grant. After
 // false the caller must send r as an RPC, because that may be the one that renews the grant.
-func (cl *Client) UseGrant(r *Request, hasCredentials bool) (conn any, ok bool) {
+func (cl *Client) UseGrant(r *Request) (conn any, ok bool) {
 	cl.mu.Lock()
 	defer cl.mu.Unlock()
 
@@ -59,9 +59,6 @@ func (cl *Client) UseGrant(r *Request, hasCredentials bool) (conn any, ok bool) 
 	// Even with a grant, avoid the stream if the method is a read whose last reply was large. An
 	// RPC carries such a reply with fewer copies.
 	if l == nil || len(l.grants) == 0 || cl.session.reads.large[r.Method] {
-		return nil, false
-	}
-	if hasCredentials && !l.peer.acceptsCredentials { // an older replica would ignore them
 		return nil, false
 	}
 

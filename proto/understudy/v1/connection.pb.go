@@ -195,7 +195,7 @@ type AttachRequest struct {
 	// With `ping`: the connection is carrying bulk data, so the client has not stopped reading; see internal/traffic.
 	Receiving bool `protobuf:"varint,19,opt,name=receiving,proto3" json:"receiving,omitempty"`
 	// The per-RPC credentials of the multiplexed calls in this message; see CallMetadata.credentials. They mean nothing
-	// to a later message. Sent only after Welcome.accepts_credentials.
+	// to a later message.
 	Credentials   []*Credentials `protobuf:"bytes,20,rep,name=credentials,proto3" json:"credentials,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1697,7 +1697,7 @@ type Welcome struct {
 	Expired *ExpiredSession `protobuf:"bytes,15,opt,name=expired,proto3" json:"expired,omitempty"`
 	// The replica's methods. Their options override those in the client's descriptors.
 	Methods []*MethodOptions `protobuf:"bytes,16,rep,name=methods,proto3" json:"methods,omitempty"`
-	// The replica reads AttachRequest.credentials. Otherwise a call with per-RPC credentials must be an RPC.
+	// Always set. Without it, clients of some supported builds send each call with per-RPC credentials as an RPC.
 	AcceptsCredentials bool `protobuf:"varint,17,opt,name=accepts_credentials,json=acceptsCredentials,proto3" json:"accepts_credentials,omitempty"`
 	unknownFields      protoimpl.UnknownFields
 	sizeCache          protoimpl.SizeCache
