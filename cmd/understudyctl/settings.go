@@ -88,7 +88,7 @@ but a failover needs two replicas. The change takes effect through a handover to
 replica, and no call fails.
 
 The group needs the level stable, journals with disk.Sync, and a minimum of in-sync replicas other
-than 1. Every replica must be running a version of Understudy that supports quorum commit.
+than 1. Every in-sync replica must be running.
 
 Also set it with replica.WithQuorumCommit, so that it still applies if the group is ever re-created.
 
@@ -215,7 +215,7 @@ func (flags *globalFlags) raise(
 			return nil
 		}
 
-		// A primary without support would ignore the field, hand over, and report success.
+		// If the record already shows an obstacle, report it before a handover begins.
 		if req.GetQuorumCommit() {
 			if err := view.CheckQuorumChange(election.Group{Durability: record.QuorumSynced}); err != nil {
 				return err

@@ -54,12 +54,8 @@ func (d Durability) apply(s State) (Group, error) {
 	return s.Group, nil
 }
 
-// checkDurability returns an *InvalidError if r is less durable than the group, or lacks support
-// for its quorum commit.
+// checkDurability returns an *InvalidError if r is less durable than the group.
 func (s State) checkDurability(r Replica) error {
-	if s.Group.HasQuorumCommit() && !r.SupportsQuorumCommit {
-		return invalidQuorumCommit("is on, but %s does not support it; upgrade that replica", r.Name)
-	}
 	if Durability(r.Durability).Satisfies(s.Group.Durability) {
 		return nil
 	}

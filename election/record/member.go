@@ -61,7 +61,8 @@ type Replica struct {
 	// Protocol is the newest protocol version that the replica supports, or 0 if unknown. The
 	// replica also supports the preceding version.
 	Protocol uint32 `json:"protocol,omitempty"`
-	// SupportsQuorumCommit is set if the replica's build obeys [QuorumSynced] in a takeover.
+	// SupportsQuorumCommit is set by every replica. This build ignores it, but some supported
+	// builds keep a replica without it out of a group with [QuorumSynced].
 	SupportsQuorumCommit bool `json:"supportsQuorumCommit,omitempty"`
 }
 

@@ -6,9 +6,6 @@ import (
 )
 
 // The values of Group.Durability for synced journals. Handover can change one to the other.
-//
-// Quorum commit is a durability, and not a field of its own, because a build without it ignores an
-// unknown field, and would take over without a second log. It refuses an unknown durability.
 const (
 	// Synced means that every in-sync replica holds an entry before a reply at Stable.
 	Synced = "sync"
@@ -63,13 +60,14 @@ func (s State) CheckQuorumChange(raise Group) error {
 	}
 
 	// A running replica does not check the durability again, so it could be elected.
-	if old := s.lacking(Replica.allowsQuorumCommit); len(old) > 0 {
-		return invalidQuorumCommit("needs the support of every replica; upgrade or start %s", strings.Join(old, ", "))
+	if names := s.lacking(Replica.hasSyncedJournal); len(names) > 0 {
+		return invalidQuorumCommit("needs every replica to run with disk.Sync; reconfigure or start %s",
+			strings.Join(names, ", "))
 	}
 	return nil
 }
 
-func (r Replica) allowsQuorumCommit() bool { return r.SupportsQuorumCommit && r.Durability == Synced }
+func (r Replica) hasSyncedJournal() bool { return r.Durability == Synced }
 
 func invalidQuorumCommit(format string, args ...any) error {
 	return &InvalidError{Field: "setting", Reason: "quorum commit " + fmt.Sprintf(format, args...)}

@@ -8,29 +8,28 @@ import (
 	"github.com/understudy-rpc/understudy/election/record"
 )
 
-// syncedGroup returns a group in which a, b and c are in-sync, d is joining, and all support
-// quorum commit.
+// syncedGroup returns a group in which a, b and c are in-sync, d is joining, and all have
+// synced journals.
 func syncedGroup(durability string) record.State {
 	s := record.State{Revision: 5, Epoch: 5,
 		Group: record.Group{ID: 1, Level: "Stable", Durability: durability, MinInSync: 2}}
 	for _, name := range []string{"a", "b", "c", "d"} {
 		m := record.Member{Name: name, Incarnation: 1}
 		s.InSync = append(s.InSync, m)
-		s.Replicas = append(s.Replicas,
-			record.Replica{Member: m, Addr: name, Durability: record.Synced, SupportsQuorumCommit: true})
+		s.Replicas = append(s.Replicas, record.Replica{Member: m, Addr: name, Durability: record.Synced})
 	}
 	s.InSync = s.InSync[:3]
 	s.Primary = s.InSync[0]
 	return s
 }
 
-func TestQuorumCommitNeedsEveryReplicasSupport(t *testing.T) {
+func TestQuorumCommitNeedsASyncedJournalAtEveryReplica(t *testing.T) {
 	t.Parallel()
 	for want, change := range map[string]func(*record.State){
 		"<nil>":   func(*record.State) {},
-		"start a": func(s *record.State) { s.Replicas[0].SupportsQuorumCommit = false },
+		"start a": func(s *record.State) { s.Replicas[0].Durability = "async" },
 		"start c": func(s *record.State) { s.Replicas = s.Replicas[:2] },
-		"start d": func(s *record.State) { s.Replicas[3].SupportsQuorumCommit = false },
+		"start d": func(s *record.State) { s.Replicas[3].Durability = "async" },
 	} {
 		s := syncedGroup(record.Synced)
 		change(&s)
@@ -39,22 +38,6 @@ func TestQuorumCommitNeedsEveryReplicasSupport(t *testing.T) {
 		if !strings.HasSuffix(fmt.Sprint(err), want) || got.Group.HasQuorumCommit() != (err == nil) {
 			t.Errorf("Handover() = %+v, %v; want %s", got.Group, err, want)
 		}
-	}
-}
-
-func TestQuorumCommitExcludesAReplicaWithoutSupport(t *testing.T) {
-	t.Parallel()
-	s := syncedGroup(record.QuorumSynced)
-	old := &s.Replicas[2]
-	old.Incarnation = 2
-	old.RecoveredFrom = 1
-	old.SupportsQuorumCommit = false
-
-	if _, err := record.AddInSync(s, s.Epoch, old.Member); !matches(err, errInvalid) {
-		t.Errorf("AddInSync() = %v, want a refusal", err)
-	}
-	if _, err := record.Elect(s, old.Member, s.Epoch, true); !matches(err, errInvalid) {
-		t.Errorf("Elect() = %v, want a refusal", err)
 	}
 }
 

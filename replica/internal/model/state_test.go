@@ -44,7 +44,7 @@ type registration struct {
 
 func (r registration) expand(i uint8) record.Replica {
 	return record.Replica{Member: member{i, r.incarnation}.expand(), RecoveredFrom: uint64(r.recoveredFrom),
-		Addr: names[i], Durability: "sync", Proof: r.proof.proof(), SupportsQuorumCommit: true}
+		Addr: names[i], Durability: "sync", Proof: r.proof.proof()}
 }
 
 // A store is a compact record.State.

@@ -64,12 +64,9 @@ var quorumPatches = []patch{
 	{"D9 disk quorum: the last backups stay while a joiner's disk lags", model, inScope("slowjoiner"), []edit{
 		{membership + "/quorum.go", "return p.stage != InSync &&", `if MUTANT && !f.QuorumCommit { return false }`}}},
 
-	{"D12 quorum commit: it needs every replica's support", "election/record",
-		"TestQuorumCommitNeedsEveryReplicasSupport", []edit{
-			{"election/record/quorum.go", "if old := s.lacking(", `if MUTANT { return nil }`}}},
-	{"D12 quorum commit: a replica without support stays out", "election/record",
-		"TestQuorumCommitExcludesAReplicaWithoutSupport", []edit{
-			{"election/record/durability.go", "if s.Group.HasQuorumCommit() && !r.", `if MUTANT {} else`}}},
+	{"D12 quorum commit: it needs a synced journal at every replica", "election/record",
+		"TestQuorumCommitNeedsASyncedJournalAtEveryReplica", []edit{
+			{"election/record/quorum.go", "if names := s.lacking(", `if MUTANT { return nil }`}}},
 	{"D12 quorum commit: the level stays Stable", "election/record",
 		"TestQuorumCommitEndsOnlyOnRequestInAHandover", []edit{
 			{"election/record/quorum.go", "if next.HasQuorumCommit() &&", `if MUTANT { return nil }`}}},
