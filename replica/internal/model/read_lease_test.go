@@ -36,12 +36,6 @@ type readLeaseBackup struct {
 	hasLeft    bool       // it has closed its stream, and was elected
 }
 
-// releases says which replicas predate the read lease.
-type releases struct {
-	oldPrimary bool
-	oldBackups [2]bool
-}
-
 const (
 	clockStep      = 40 * time.Millisecond // less than the interval in which Echo skips returns
 	lastStep       = 2
@@ -54,12 +48,12 @@ func backupTime(step uint8) time.Duration { return time.Hour + time.Duration(ste
 // primaryTime converts a reading of the backups' clock, and rounds it up.
 func primaryTime(t time.Duration) time.Duration { return (t*10 + 10) / 11 }
 
-func (v releases) steps(from readLeaseState, visit func(step, readLeaseState)) {
+func readLeaseSteps(from readLeaseState, visit func(step, readLeaseState)) {
 	try := func(actor int, name string, change func(s *readLeaseState)) {
 		next := from
 		change(&next)
 		if next != from {
-			visit(step{actor: uint8(actor), name: name, violation: v.check(next)}, next)
+			visit(step{actor: uint8(actor), name: name, violation: next.check()}, next)
 		}
 	}
 
@@ -70,11 +64,11 @@ func (v releases) steps(from readLeaseState, visit func(step, readLeaseState)) {
 		for _, rtt := range []time.Duration{0, 100 * time.Millisecond} {
 			if b.stampsLeft > 0 && !from.isElected {
 				name := fmt.Sprint("stamp for ", names[i+1], " with a round trip of ", rtt)
-				try(0, name, func(s *readLeaseState) { v.sendStamp(s, i, rtt) })
+				try(0, name, func(s *readLeaseState) { s.sendStamp(i, rtt) })
 			}
 		}
 		if b.request.Stamp != 0 && !b.hasLeft {
-			try(i+1, "receive the stamp", func(s *readLeaseState) { v.receiveStamp(s, i) })
+			try(i+1, "receive the stamp", func(s *readLeaseState) { s.receiveStamp(i) })
 		}
 		if b.received.Stamp != 0 && !b.hasLeft {
 			try(i+1, "send the echo", func(s *readLeaseState) {
@@ -89,43 +83,39 @@ func (v releases) steps(from readLeaseState, visit func(step, readLeaseState)) {
 			})
 		}
 		if !from.isElected {
-			try(i+1, "win the election", func(s *readLeaseState) { v.elect(s, i) })
+			try(i+1, "win the election", func(s *readLeaseState) { s.elect(i) })
+			try(i+1, "forget the grant, and win the election", func(s *readLeaseState) {
+				s.backups[i].grant = earlierGrant()
+				s.elect(i)
+			})
 		}
 	}
 }
 
-func (v releases) sendStamp(s *readLeaseState, i int, rtt time.Duration) {
+func (s *readLeaseState) sendStamp(i int, rtt time.Duration) {
 	b := &s.backups[i]
 	b.stampsLeft--
 
 	stamp := primaryTime(backupTime(s.now))
 	b.request = lease.Return{Stamp: stamp, Sent: stamp}
-	if !v.oldPrimary {
-		b.request.ReadLease = timeouts.Set{}.ReadLease(rtt)
-	}
+	b.request.ReadLease = timeouts.Set{}.ReadLease(rtt)
 }
 
-func (v releases) receiveStamp(s *readLeaseState, i int) {
+func (s *readLeaseState) receiveStamp(i int) {
 	b := &s.backups[i]
 	b.received = b.request
 	b.request = lease.Return{}
 
-	if v.oldBackups[i] {
-		b.received.ReadLease = 0
-	}
 	b.grant.Extend(readLeaseEpoch, b.received.ReadLease, backupTime(s.now))
 }
 
-func (v releases) elect(s *readLeaseState, i int) {
+func (s *readLeaseState) elect(i int) {
 	b := &s.backups[i]
 	b.hasLeft = true
 	s.isElected = true
 	s.electedAt = s.now
 
 	s.servesAt = b.grant.ReadsEnd(readLeaseEpoch, backupTime(s.now), record.Group{})
-	if v.oldBackups[i] {
-		s.servesAt = backupTime(s.now) + lease.SuccessorWait(record.Group{})
-	}
 	s.servesAt = max(s.servesAt, backupTime(s.now))
 
 	// Nothing else of the backups matters from now on, apart from the echoes.
@@ -136,7 +126,7 @@ func (v releases) elect(s *readLeaseState, i int) {
 }
 
 // check returns the violation in s, if any.
-func (v releases) check(s readLeaseState) string {
+func (s *readLeaseState) check() string {
 	if !s.isElected {
 		return ""
 	}
@@ -149,30 +139,30 @@ func (v releases) check(s readLeaseState) string {
 	}
 
 	at := primaryTime(s.servesAt + time.Microsecond)
-	hasReadLease := v.oldPrimary || echoes.CoverRead(at)
-	if hasReadLease && primaryLease.IsValid(at) {
+	if echoes.CoverRead(at) && primaryLease.IsValid(at) {
 		return "a former primary answers a read while its successor serves"
 	}
 	return ""
 }
 
-func TestReadLease(t *testing.T) {
-	for _, v := range []releases{{}, {oldPrimary: true}, {oldBackups: [2]bool{true, false}},
-		{oldBackups: [2]bool{false, true}}} {
-		t.Run(fmt.Sprintf("%+v", v), func(t *testing.T) {
-			// The backups have granted a read lease in the previous epoch, which has ended by now.
-			var initial readLeaseState
-			for i := range initial.backups {
-				initial.backups[i].stampsLeft = uint8(2 - i)
-				initial.backups[i].grant.Extend(readLeaseEpoch-1, time.Second, 0)
-			}
+// earlierGrant returns a grant of the previous epoch, which has ended by now. Like the empty grant
+// of a restarted backup, it says nothing about the read leases that the primary holds.
+func earlierGrant() (g lease.Grant) {
+	g.Extend(readLeaseEpoch-1, time.Second, 0)
+	return g
+}
 
-			same := func(s readLeaseState) readLeaseState { return s }
-			sp := space[readLeaseState]{initial: initial, steps: v.steps, key: same}
-			if err := sp.search(); err != nil {
-				t.Error(err)
-			}
-			t.Logf("%d states", len(sp.states))
-		})
+func TestReadLease(t *testing.T) {
+	var initial readLeaseState
+	for i := range initial.backups {
+		initial.backups[i].stampsLeft = uint8(2 - i)
+		initial.backups[i].grant = earlierGrant()
 	}
+
+	same := func(s readLeaseState) readLeaseState { return s }
+	sp := space[readLeaseState]{initial: initial, steps: readLeaseSteps, key: same}
+	if err := sp.search(); err != nil {
+		t.Error(err)
+	}
+	t.Logf("%d states", len(sp.states))
 }

@@ -39,8 +39,8 @@ const (
 type builds struct{ primary, successor, other string }
 
 // The primary loses its backups and etcd, but keeps a client that the successor cannot reach. That
-// client must not miss a write that the successor has acknowledged, whether or not each replica
-// knows the read lease.
+// client must not miss a write that the successor has acknowledged, whichever build each replica
+// runs.
 func TestDeposedPrimaryOfEitherBuildServesNoStaleRead(t *testing.T) {
 	if *oldBinary == "" {
 		t.Skip("needs an earlier build: run make suite NAME=compatibility")

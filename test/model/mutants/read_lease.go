@@ -29,7 +29,7 @@ var readLeasePatches = []patch{
 	{"R19 read lease: a shorter one does not end a longer one", model, readLeaseModel, []edit{
 		{lease + "/read.go", "g.until = max(", `if MUTANT { g.until = 0 }`}}},
 	{"R19 read lease: a grant applies only to its epoch", model, readLeaseModel, []edit{
-		{lease + "/read.go", "if !obeysReadLease {", `if MUTANT { obeysReadLease = g.epoch != 0 }`}}},
+		{lease + "/read.go", "if !hasGrant {", `if MUTANT { hasGrant = g.epoch != 0 }`}}},
 
 	{"R19 read lease: a multiplexed read needs one", scenario, noStaleRead + "multiplexed", []edit{
 		{member + "/client_mux.go", "o.readWaits = r.waits", `if MUTANT { r.waits.verification = verification{} }`}}},

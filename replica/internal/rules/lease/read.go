@@ -1,7 +1,6 @@
 package lease
 
 import (
-	"math"
 	"time"
 
 	"github.com/understudy-rpc/understudy/election/record"
@@ -9,11 +8,6 @@ import (
 
 // readsUntil returns the end of the read lease in r, on the primary's clock.
 func (r Return) readsUntil() time.Duration {
-	// A backup of an earlier release grants none, and its takeover outwaits the primary lease.
-	if r.ReadLease == 0 {
-		return math.MaxInt64
-	}
-
 	// The lease counts from the stamp, which precedes the grant. Counted from the echo's arrival,
 	// it would outlast the backup's wait.
 	return r.Stamp + r.ReadLease
@@ -49,10 +43,10 @@ func (g *Grant) Extend(epoch uint64, d, now time.Duration) {
 // that misses a write of this backup. acknowledged is the last epoch that the backup had
 // acknowledged before its election, and electedAt is when it saw that election.
 func (g Grant) ReadsEnd(acknowledged uint64, electedAt time.Duration, group record.Group) time.Duration {
-	// A primary of an earlier release answers reads for its whole primary lease. So may one from
-	// which this backup has no stamp, as after a restart or a failed takeover.
-	obeysReadLease := g.epoch != 0 && g.epoch == acknowledged
-	if !obeysReadLease {
+	// After a restart or a failed takeover, this backup has no stamp of that epoch. It cannot know
+	// which read leases the primary holds, so it waits for the whole primary lease.
+	hasGrant := g.epoch != 0 && g.epoch == acknowledged
+	if !hasGrant {
 		return electedAt + SuccessorWait(group)
 	}
 	return g.until
