@@ -32,12 +32,11 @@ func SplitKey(option string) []string { return strings.Split(strings.ReplaceAll(
 const pathSuffix = "..."
 
 // templateSeparator separates a string field from its tables.Template, which extends to the end of
-// the option's element. No field has it in its name, so a release without templates refuses it.
+// the option's element.
 const templateSeparator = ":"
 
 // firstMessage is an element of the key option of a client-streaming method. It means that the
-// other element names fields of the first message, and not a metadata entry. A release without it
-// would accept any single element as an entry's name, but refuses two.
+// other element names fields of the first message, and not a metadata entry.
 const firstMessage = "@first_message"
 
 // FirstMessageEntry is the metadata entry in which a client or an entry replica sends the key that
@@ -47,9 +46,6 @@ const FirstMessageEntry = "understudy-key-bin"
 // ErrNoFirstMessage fails a stream that was closed before the message that holds its key.
 var ErrNoFirstMessage = status.Error(codes.InvalidArgument,
 	"understudy: the stream's key is in its first message, but the client has closed it without one")
-
-var errKeyNotSent = status.Error(codes.InvalidArgument, "understudy: the stream's key is in its first message, "+
-	"but the client or its entry replica has not extracted it; upgrade their library")
 
 // IsFromFirstMessage reports whether a key option takes a stream's key from its first message.
 func IsFromFirstMessage(key []string) bool { return slices.Contains(key, firstMessage) }
@@ -362,9 +358,6 @@ func (o *Options) MetadataKeys(md metadata.MD) ([]string, error) {
 		return nil, nil
 	}
 	values := md.Get(o.MetadataEntry())
-	if len(values) == 0 && o.HasKeyInFirstMessage() {
-		return nil, errKeyNotSent
-	}
 	if len(values) != 1 {
 		return nil, invalidKey(fmt.Errorf("the call's metadata has %d values, want 1", len(values)), o.Key...)
 	}

@@ -1,11 +1,11 @@
 package method
 
 import (
-	"errors"
 	"strings"
 	"testing"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/encoding/prototext"
 	"google.golang.org/protobuf/proto"
@@ -68,7 +68,6 @@ func TestInvalidTemplatesAndFirstMessagesAreRefused(t *testing.T) {
 	}
 }
 
-// An older client opens the stream at once, without the entry.
 func TestStreamWithoutExtractedKeyIsRefused(t *testing.T) {
 	o, err := Declarations{attach: {Key: SplitKey("tick,@first_message")}}.Resolve(attach,
 		&grpc.StreamDesc{ClientStreams: true})
@@ -76,8 +75,8 @@ func TestStreamWithoutExtractedKeyIsRefused(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	if _, err := o.MetadataKeys(nil); !errors.Is(err, errKeyNotSent) {
-		t.Errorf("got %v, want %v", err, errKeyNotSent)
+	if _, err := o.MetadataKeys(nil); status.Code(err) != codes.InvalidArgument {
+		t.Errorf("got %v, want InvalidArgument", err)
 	}
 }
 
@@ -89,35 +88,5 @@ func TestFirstMessageKeyNeedsNoLinkedMethod(t *testing.T) {
 	key, err := FirstMessageKey("/unlinked.Service/Method", SplitKey("@first_message,value:*/{p}/**"), first, encoded)
 	if key != "p" || err != nil {
 		t.Errorf(`got %q, %v; want "p"`, key, err)
-	}
-}
-
-// A release without templates and first-message keys must refuse their options. If it accepted one,
-// it would extract other keys from the log, or send a call to another shard.
-func TestOlderReleaseRefusesTemplatesAndFirstMessages(t *testing.T) {
-	request := new(pb.Frame).ProtoReflect().Descriptor()
-	for option, want := range map[string]bool{
-		"session/method...":                  true,
-		"method" + templateSeparator + "{p}": false,
-		"session/method:*/{p}/**":            false,
-	} {
-		// It splits an element at each slash, and needs a field for each part.
-		accepted := true
-		for part := range strings.SplitSeq(option, "/") {
-			if _, err := parsePath(request, strings.TrimSuffix(part, pathSuffix)); err != nil {
-				accepted = false
-			}
-		}
-		if _, err := parseFields(request, option); err != nil || accepted != want {
-			t.Errorf("%s: this release reports %v; an older one accepts it: %t", option, err, accepted)
-		}
-	}
-
-	// It takes a single element for the name of a stream's metadata entry, and refuses two.
-	for _, single := range []string{firstMessage, firstMessage + ":tick", firstMessage + "/tick"} {
-		_, err := ResolveKey(attach, []string{single}, &grpc.StreamDesc{ClientStreams: true})
-		if err == nil {
-			t.Errorf("this release accepts the single element %q", single)
-		}
 	}
 }

@@ -16,8 +16,8 @@ const (
 	emptyMark = "\x00(empty name)"
 	typeMark  = "\x00(unsupported type)"
 
-	// These are not UTF-8, so a request's string cannot contain them. An older release would report
-	// a zero byte, and its reply would differ.
+	// These are not UTF-8, so a request's string cannot contain them. Otherwise a request could
+	// change the error in a logged reply, and a replay of its log would differ.
 	templateMark = "\x00\xff(malformed template)"
 	mismatchMark = "\x00\xff(no match)"
 )
