@@ -7,6 +7,8 @@ import (
 	"strings"
 	"sync"
 	"time"
+
+	"golang.org/x/time/rate"
 )
 
 // RateLimited logs each msg at most once per second. The next record includes the number of
@@ -53,12 +55,15 @@ type rateLimiter struct {
 type limitKey struct{ msg, source string }
 
 type limit struct {
-	idleAt     time.Duration // when the whole burst is available again
-	suppressed int           // since the last allowed record
+	tokens     *rate.Limiter
+	suppressed int // since the last allowed record
 }
 
 // allow reports whether a record may be logged now, and how many were suppressed since the last.
-func (r *rateLimiter) allow(key limitKey, burst int, now time.Duration) (suppressed int, ok bool) {
+func (r *rateLimiter) allow(key limitKey, burst int, elapsed time.Duration) (suppressed int, ok bool) {
+	// The limiters use the caller's clock, which may be fake. They only compare its readings.
+	now := time.Unix(0, 0).Add(elapsed)
+
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	l := r.limits[key]
@@ -66,17 +71,22 @@ func (r *rateLimiter) allow(key limitKey, burst int, now time.Duration) (suppres
 		if r.limits == nil {
 			r.limits = map[limitKey]*limit{}
 		} else if len(r.limits) >= maxIdleLimits {
-			maps.DeleteFunc(r.limits, func(_ limitKey, l *limit) bool { return l.idleAt <= now })
+			maps.DeleteFunc(r.limits, func(_ limitKey, l *limit) bool { return l.isIdle(now) })
 		}
-		l = &limit{idleAt: now}
+		l = &limit{tokens: rate.NewLimiter(rate.Every(time.Second), burst)}
 		r.limits[key] = l
 	}
-	if l.idleAt-now > time.Duration(burst-1)*time.Second {
+
+	if !l.tokens.AllowN(now, 1) {
 		l.suppressed++
 		return 0, false
 	}
 	suppressed = l.suppressed
-	l.idleAt = max(l.idleAt, now) + time.Second
 	l.suppressed = 0
 	return suppressed, true
+}
+
+// isIdle reports whether the whole burst is available.
+func (l *limit) isIdle(now time.Time) bool {
+	return l.tokens.TokensAt(now) >= float64(l.tokens.Burst())
 }
