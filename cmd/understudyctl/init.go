@@ -30,7 +30,8 @@ a .proto file and its generated code, handlers with a table and a live read, a m
 a Dockerfile. The service is named after DIR.
 
 If understudyctl is from a release, the module requires that version of Understudy. If it was built in
-a checkout, the module's replace directives point to that checkout.`,
+a checkout, the module's replace directives point to that checkout. A relative path in --checkout
+stays relative, so the two directories can move together.`,
 		Example: `  understudyctl init greeter
   understudyctl init billing --module example.com/shop/billing`,
 		Args: usage(cobra.ExactArgs(1)),
@@ -81,8 +82,8 @@ func planModule(dir, path, checkout string) (m scaffold.Module, err error) {
 		checkout = filepath.Join(file, "../../..")
 	}
 	m.Version = scaffold.NoVersion
-	m.Checkout, err = filepath.Abs(checkout)
-	return m, err
+	m.Checkout = checkout
+	return m, nil
 }
 
 // releaseOf returns the release from which a binary was built, or "" if it is from a checkout.

@@ -67,6 +67,30 @@ func TestOnlyACheckoutYieldsReplaceDirectives(t *testing.T) {
 	}
 }
 
+func TestRelativeCheckoutStaysRelative(t *testing.T) {
+	checkout, err := filepath.Abs("../..")
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Chdir(t.TempDir())
+	if err := os.Symlink(checkout, "lib"); err != nil {
+		t.Fatal(err)
+	}
+
+	m, err := planModule("services/shop", "", "lib")
+	if err == nil {
+		err = m.Write("services/shop")
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	for name, want := range map[string]string{"go.mod": `=> "../../lib/server"`, "Dockerfile": "=../../lib "} {
+		if b, err := os.ReadFile("services/shop/" + name); err != nil || !strings.Contains(string(b), want) {
+			t.Errorf("%s lacks %q: %v\n%s", name, want, err, b)
+		}
+	}
+}
+
 func TestABuildInACheckoutIsNoRelease(t *testing.T) {
 	t.Parallel()
 	build := func(version string, replace *debug.Module) *debug.BuildInfo {

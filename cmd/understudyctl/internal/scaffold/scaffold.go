@@ -34,7 +34,7 @@ type Module struct {
 	Path     string // the module path
 	Service  string // the name that clients dial
 	Version  string // of Understudy
-	Checkout string // the absolute path of a checkout that replaces that version, or empty
+	Checkout string // the path of a checkout that replaces that version, or empty
 }
 
 var notInName = regexp.MustCompile(`[^a-z0-9]+`)
@@ -99,6 +99,10 @@ func (m Module) Write(dir string) error {
 	if len(entries) > 0 {
 		return fmt.Errorf("%s is not empty; name a new or empty directory", dir)
 	}
+	if m.Checkout, err = rebase(m.Checkout, dir); err != nil {
+		return err
+	}
+
 	source, err := fs.Sub(files, "_template")
 	if err != nil {
 		return err
@@ -117,6 +121,22 @@ func (m Module) Write(dir string) error {
 		}
 		return os.WriteFile(target, content, 0o666)
 	})
+}
+
+// rebase makes a relative path relative to dir, which is where go.mod and docker build resolve it.
+// It returns any other path unchanged.
+func rebase(path, dir string) (string, error) {
+	if path == "" || filepath.IsAbs(path) {
+		return path, nil
+	}
+	workDir, err := os.Getwd()
+	if err != nil {
+		return "", err
+	}
+	if !filepath.IsAbs(dir) {
+		dir = filepath.Join(workDir, dir)
+	}
+	return filepath.Rel(dir, filepath.Join(workDir, path))
 }
 
 func (m Module) check() error {
