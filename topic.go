@@ -2,6 +2,7 @@ package understudy
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"strconv"
 	"strings"
@@ -162,7 +163,8 @@ func (t *Topic[V]) Last(ctx context.Context, key Path) uint64 {
 // counter returns the counter of key, which is empty if key has none.
 func (t *Topic[V]) counter(ctx context.Context, key Path) *pb.TopicCounter {
 	if strings.Contains("/"+string(key)+"/", "//") && key != "" { // Get rejects the empty key
-		t.last.tx(ctx).Fail(status.Error(codes.InvalidArgument, "understudy: invalid key: a segment is empty"))
+		tx := t.last.tx(ctx)
+		tx.Fail(tx.KeyError(t.events.name, errors.New("a segment is empty")))
 	}
 	counter, _ := t.last.Get(ctx, key)
 	return counter

@@ -8,6 +8,7 @@ import (
 
 	"google.golang.org/grpc/status"
 
+	"github.com/understudy-rpc/understudy/internal/format"
 	"github.com/understudy-rpc/understudy/internal/wire"
 )
 
@@ -48,17 +49,17 @@ func TestOrdinaryNameIsItsOwnKey(t *testing.T) {
 	}
 }
 
-func TestKeyErrorNamesOneCauseAndNoTable(t *testing.T) {
+func TestKeyErrorNamesOneCauseAndTheTable(t *testing.T) {
 	s, err := indexedDB(text(""))
 	must(t, err)
 	for _, c := range []struct{ key, want string }{
-		{"", "invalid key: key is empty"},
-		{Key("a", ""), "invalid key: a name is empty"},
-		{Key("a", []byte{}), "invalid key: a name is empty"},
-		{Key("a", 1.5), "invalid key: an argument of understudy.Key has an unsupported type"},
-		{"a\x00", "invalid key: key has a zero byte"},
-		{strings.Repeat("a", MaxKey+1), "invalid key: key has 1025 bytes, the maximum is 1024"},
-		{strings.Repeat("a/", MaxSegments) + "a", "invalid key: key has 65 segments, the maximum is 64"},
+		{"", `invalid key for table "t": key is empty`},
+		{Key("a", ""), `invalid key for table "t": a name is empty`},
+		{Key("a", []byte{}), `invalid key for table "t": a name is empty`},
+		{Key("a", 1.5), `invalid key for table "t": an argument of understudy.Key has an unsupported type`},
+		{"a\x00", `invalid key for table "t": key has a zero byte`},
+		{strings.Repeat("a", MaxKey+1), `invalid key for table "t": key has 1025 bytes, the maximum is 1024`},
+		{strings.Repeat("a/", MaxSegments) + "a", `invalid key for table "t": key has 65 segments, the maximum is 64`},
 		{"b", `key "b" is not covered by the call's keys ["a"]; ` +
 			"build it with understudy.Key, or change the method's key option"},
 	} {
@@ -67,6 +68,16 @@ func TestKeyErrorNamesOneCauseAndNoTable(t *testing.T) {
 		if got := status.Convert(tx.Err()).Message(); got != "understudy: "+c.want {
 			t.Errorf("key %.20q: got %q, want %q", c.key, got, c.want)
 		}
+	}
+}
+
+func TestKeyErrorKeepsItsTextInTheFirstProtocol(t *testing.T) {
+	s, err := indexedDB(text(""))
+	must(t, err)
+	tx := s.Begin(format.FirstProtocol, nil)
+	tx.Delete("t", "")
+	if got := status.Convert(tx.Err()).Message(); got != "understudy: invalid key: key is empty" {
+		t.Errorf("got %q", got)
 	}
 }
 
