@@ -9,6 +9,7 @@ import (
 	"io"
 	"log/slog"
 	"net"
+	"os"
 	"path/filepath"
 	"regexp"
 	"slices"
@@ -220,7 +221,7 @@ func TestReadRowsAndCall(t *testing.T) {
 	want(exitFailed, "FailedPrecondition: .*has no key", "call shop Count")
 	want(exitFailed, regexp.QuoteMeta(`"dd" does not identify one of the methods /test.Shop/Add,`), "call shop dd")
 	want(exitUsage, `unknown field "nam"`, `call shop Add {"nam":"k1"}`)
-	want(exitUsage, "got 2 JSON values", `call shop Add {}{}`)
+	want(exitUsage, "got several JSON values", `call shop Add {}{}`)
 }
 
 // ownState is the state of a service without tables.
@@ -299,4 +300,43 @@ func TestCallOfAnInternalMethodIsDenied(t *testing.T) {
 	}
 	want(exitFailed, "is internal", "call", "shop", "Post", `{"name":"k"}`)
 	want(exitOK, `^{}\n$`, "call", "shop", "Count", "{}")
+}
+
+func TestCallReadsItsInputOnlyOnRequest(t *testing.T) {
+	t.Parallel()
+	etcd, stop, err := startEtcd(t.Context(), "127.0.0.1:0", t.TempDir())
+	must(t, err)
+	t.Cleanup(stop)
+	startShop(t, etcd, replica.WithPrincipal(replica.Anonymous))
+	want := func(pattern, line, input string) {
+		t.Helper()
+		path := filepath.Join(t.TempDir(), "input")
+		must(t, os.WriteFile(path, []byte(input), 0o600))
+		file, err := os.Open(path)
+		must(t, err)
+		defer file.Close()
+
+		var out strings.Builder
+		root := newRoot()
+		root.SetArgs(append(strings.Fields("call shop "+line), "--etcd", etcd, "--timeout", "1m"))
+		root.SetIn(file)
+		root.SetOut(&out)
+		root.SetErr(&out)
+		err = root.ExecuteContext(t.Context())
+		wantMatch(t, fmt.Errorf("%s%v", &out, err), pattern)
+	}
+
+	const two = `{"name":"a","number":1}` + "\n" + `{"name":"b","number":2}` + "\n"
+	want(`standard input is ignored; .*\n{}\n<nil>$`, "Count", two)
+	want(`^{}\n<nil>$`, "Count {}", two)
+	want(`^{"number":3}\n<nil>$`, "Sum -", two)
+	want(`^--skip requires`, "Sum - --skip 1", two)
+	want(`got several JSON values`, "List -", two)
+	want(`^an idempotency key identifies one call`, "Add - --header Idempotency-Key=k", two)
+	want(`^{}\n<nil>$`, "Count -", "{}")
+	want(`^{"name":"a"}\n<nil>$`, "Add - --header idempotency-key=k", `{"name":"a"}`)
+
+	// The failure of a one-way call belongs to its own line.
+	want(`^{}\n{}\nline 3: InvalidArgument.*--skip 1-2$`, "Post - --parallel 8", two+`{"name":""}`)
+	want(`^{"number":2}\n<nil>$`, "Count -", "{}")
 }

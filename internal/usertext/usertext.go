@@ -13,10 +13,16 @@ import (
 	"golang.org/x/text/transform"
 )
 
-// Read returns the text in r, without a byte order mark. It converts UTF-16 that has such a mark,
-// as Windows PowerShell writes it. Other bytes are unchanged, because a password need not be UTF-8.
+// NewReader returns the text in r, without a byte order mark. It converts UTF-16 that has such a
+// mark, as Windows PowerShell writes it. Other bytes are unchanged, because a password need not be
+// UTF-8.
+func NewReader(r io.Reader) io.Reader {
+	return transform.NewReader(r, unicode.BOMOverride(transform.Nop))
+}
+
+// Read returns all text of [NewReader].
 func Read(r io.Reader) (string, error) {
-	text, err := io.ReadAll(transform.NewReader(r, unicode.BOMOverride(transform.Nop)))
+	text, err := io.ReadAll(NewReader(r))
 	return string(text), err
 }
 

@@ -1,0 +1,228 @@
+package main
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"math/rand/v2"
+	"regexp"
+	"strings"
+	"sync"
+	"syscall"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/dynamicpb"
+
+	"github.com/understudy-rpc/understudy/internal/testutil/typed"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// newLoad returns a load of a method whose requests have the field group, which handle receives.
+// Each response is its request.
+func newLoad(parallel int, handle func(ctx context.Context, group string) error) *load {
+	desc := pb.File_understudy_v1_admin_proto.Services().ByName("Admin").Methods().ByName("Inspect")
+	m := &remoteMethod{desc: desc, types: dynamicpb.NewTypes(nil)}
+	l := &load{method: m, parallel: parallel, timeout: time.Hour}
+	l.invoke = func(ctx context.Context, request proto.Message) (proto.Message, error) {
+		return request, handle(ctx, request.ProtoReflect().Get(desc.Input().Fields().ByName("group")).String())
+	}
+	return l
+}
+
+// numbered returns n lines whose groups are their numbers.
+func numbered(n int) string {
+	var b strings.Builder
+	for i := range n {
+		fmt.Fprintf(&b, "{\"group\":\"%d\"}\n", i+1)
+	}
+	return b.String()
+}
+
+func wantMatch(t *testing.T, err error, pattern string) {
+	t.Helper()
+	if !regexp.MustCompile(`(?s)` + pattern).MatchString(fmt.Sprint(err)) {
+		t.Errorf("the error is:\n%v\nwant one that matches %q", err, pattern)
+	}
+}
+
+func succeed(context.Context, string) error { return nil }
+
+func TestLoadReadsFilesAsPeopleSaveThem(t *testing.T) {
+	t.Parallel()
+	long := strings.Repeat("é", 10_000)
+	text := "\n{\"group\":\"1\"}\n\n  \n{\n  \"group\": \" " + long + "\"\n}\n" +
+		"\ufeff{\"group\":\"3\"} {\"group\":\"4\"}\n"
+	want := "{\"group\":\"1\"}\n{\"group\":\" " + long + "\"}\n{\"group\":\"3\"}\n{\"group\":\"4\"}\n"
+	for variant, content := range typed.Files(text) {
+		var out bytes.Buffer
+		err := newLoad(3, succeed).run(t.Context(), strings.NewReader(content), &out, io.Discard)
+		if err != nil || out.String() != want {
+			t.Errorf("%s: got %.100q, %v", variant, out.String(), err)
+		}
+	}
+	for _, content := range typed.Files(text + "{\n\"nom\": 1}\n") {
+		err := newLoad(3, succeed).run(t.Context(), strings.NewReader(content), io.Discard, io.Discard)
+		wantMatch(t, err, `^line 9 \(request 5\): unknown field "nom"; .*the last on line 8\..*--skip 1-4$`)
+	}
+}
+
+// endless repeats one byte.
+type endless byte
+
+func (e endless) Read(p []byte) (int, error) {
+	return copy(p, bytes.Repeat([]byte{byte(e)}, len(p))), nil
+}
+
+func TestLoadNamesTheCauseOfBadInput(t *testing.T) {
+	t.Parallel()
+	two := numbered(2)
+	for input, want := range map[string]string{
+		"":                                "the input is empty",
+		"\r\n":                            "the input is empty",
+		two + `{"group":"3`:               `^line 3: the input ends inside .*--skip 1-2$`,
+		two + `{"group":"3"` + "\n" + two: `^line 3: the JSON value continues on line 4, .*--skip 1-2$`,
+		two + "{\"group\":\"caf\xe9\"}":   `^line 3: the text is not UTF-8.*--skip 1-2$`,
+		two + "}":                         `^line 3: invalid character '}'.*--skip 1-2$`,
+		two + "null":                      `^line 3: unexpected token null.*--skip 1-2$`,
+		"{},\n{}":                         `^line 1 \(request 2\): invalid character ','.*--skip 1$`,
+		"\n [{},\n{}]":                    `^line 2 \(request 1\): the value is an array.*No request was executed.$`,
+		"{\x00}\x00":                      `^line 1: .*UTF-16 without a byte order mark`,
+	} {
+		wantMatch(t, newLoad(4, succeed).run(t.Context(), strings.NewReader(input), io.Discard, io.Discard), want)
+	}
+
+	l := newLoad(1, succeed)
+	l.skip = requestSet{{1, 3}}
+	wantMatch(t, l.run(t.Context(), strings.NewReader(two), io.Discard, io.Discard), "the input has only 2")
+
+	huge := newRequestReader(l.method, io.MultiReader(strings.NewReader(`{"group":"`), endless('a')), nil)
+	r, _ := huge.next()
+	wantMatch(t, r.err, "exceeds 128 MiB")
+}
+
+// Calls take random times, and fail at random. A user who follows each report must execute every
+// request once, and receive its response unless it was lost.
+func TestAdviceCompletesALoadWithoutARepeat(t *testing.T) {
+	t.Parallel()
+	const total = 200
+	unknownPattern := regexp.MustCompile(`May have been executed: requests (\S+)\. `)
+	skipPattern := regexp.MustCompile(`--skip (\S+)$`)
+	for seed := range uint64(30) {
+		synctest.Test(t, func(t *testing.T) {
+			var mu sync.Mutex
+			random := rand.New(rand.NewPCG(seed, 0))
+			executions := map[string]int{}
+			handle := func(_ context.Context, group string) error {
+				mu.Lock()
+				delay := time.Duration(random.IntN(1000))
+				fate := random.IntN(60)
+				if fate > 1 {
+					executions[group]++
+				}
+				mu.Unlock()
+
+				time.Sleep(delay)
+				switch fate {
+				case 0:
+					return status.Error(codes.ResourceExhausted, "state quota exceeded")
+				case 1, 2:
+					return status.Error(codes.DeadlineExceeded, "the outcome is unknown")
+				case 3:
+					return status.Error(codes.ResourceExhausted, "the call was executed, but its reply is too large")
+				default:
+					return nil
+				}
+			}
+
+			var skip requestSet
+			for {
+				l := newLoad(1+int(seed%3)*8, handle)
+				l.skip = skip
+				failure := l.run(t.Context(), strings.NewReader(numbered(total)), io.Discard, io.Discard)
+				if failure == nil {
+					break
+				}
+				skip = findSet(t, skipPattern, failure)
+				unknown := findSet(t, unknownPattern, failure)
+				for n := 1; n <= total; n++ {
+					if unknown.has(n) && executions[fmt.Sprint(n)] > 0 {
+						skip.add(n, n)
+					}
+				}
+			}
+			for n := 1; n <= total; n++ {
+				if got := executions[fmt.Sprint(n)]; got != 1 {
+					t.Fatalf("seed %d: request %d was executed %d times", seed, n, got)
+				}
+			}
+		})
+	}
+}
+
+func findSet(t *testing.T, pattern *regexp.Regexp, report error) requestSet {
+	match := pattern.FindStringSubmatch(report.Error())
+	if match == nil {
+		return nil
+	}
+	s, err := parseRequestSet(match[1])
+	if err != nil {
+		t.Fatal(err)
+	}
+	return s
+}
+
+func TestInterruptedLoadWaitsForItsCalls(t *testing.T) {
+	t.Parallel()
+	for duration, want := range map[time.Duration]string{
+		time.Second: `^interrupted\nExecuted: requests 1-3, .*--skip 1-3$`,
+		time.Minute: `^line 3: Canceled.*Executed: requests 1-2, .*May have been executed: requests 3\. .*--skip 1-2$`,
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			ctx, interrupt := context.WithCancel(t.Context())
+			defer interrupt()
+			l := newLoad(2, func(ctx context.Context, group string) error {
+				if group != "3" {
+					return nil
+				}
+				interrupt()
+				select {
+				case <-time.After(duration):
+					return nil
+				case <-ctx.Done():
+					return status.FromContextError(ctx.Err()).Err()
+				}
+			})
+
+			// The input stays open, like a pipe whose writer is idle.
+			idle, writer := io.Pipe()
+			defer writer.Close()
+			wantMatch(t, l.run(ctx, io.MultiReader(strings.NewReader(numbered(3)), idle), io.Discard, io.Discard), want)
+		})
+	}
+}
+
+type closedPipe struct{}
+
+func (closedPipe) Write([]byte) (int, error) { return 0, syscall.EPIPE }
+
+func TestLoadCountsACallWhoseResponseIsNotPrinted(t *testing.T) {
+	t.Parallel()
+	err := newLoad(1, succeed).run(t.Context(), strings.NewReader(numbered(3)), closedPipe{}, io.Discard)
+	wantMatch(t, err, `^line 1: the call was executed, but .*--skip 1$`)
+	if errors.As(err, new(usageError)) {
+		t.Error("the exit code is that of a command without an effect")
+	}
+}
+
+func TestLoadWarnsThatDataLossAffectsEarlierRequests(t *testing.T) {
+	t.Parallel()
+	l := newLoad(1, func(context.Context, string) error { return status.Error(codes.DataLoss, "restored") })
+	wantMatch(t, l.run(t.Context(), strings.NewReader(numbered(3)), io.Discard, io.Discard), "may have lost executed")
+}
