@@ -50,7 +50,8 @@ type fileGuard struct {
 func newFileGuard() *fileGuard {
 	refused := prometheus.NewCounterVec(prometheus.CounterOpts{
 		Name: "understudy_server_refused_connections_total",
-		Help: "Connections that were closed because the process was near its file limit.",
+		Help: "Connections that were closed because the process was near its file limit. " +
+			"The label understudy_port is clients, monitoring or peers.",
 	}, []string{"understudy_port"})
 	return &fileGuard{refused: refused}
 }

@@ -7,7 +7,6 @@ import (
 	"log"
 	"log/slog"
 	"os"
-	"path/filepath"
 	"regexp"
 	"sync"
 	"testing"
@@ -85,16 +84,14 @@ func TestMirrorNeedsOnlyTheArchive(t *testing.T) {
 			get(m.Monitoring, "/metrics", 200, "understudy_mirror_position_timestamp_seconds"+sample))
 	})
 
-	for _, page := range []string{"reference/metrics.md", "monitoring/alerts.yaml"} {
-		text, err := os.ReadFile(filepath.Join("../docs", page))
-		check(t, err)
-		names := regexp.MustCompile(`understudy_mirror_\w+`).FindAllString(string(text), -1)
-		if len(names) == 0 {
-			t.Errorf("%s names no metric of a mirror", page)
-		}
-		for _, name := range names {
-			check(t, get(m.Monitoring, "/metrics", 200, name+`{understudy_group="`+c.Service+`"}`))
-		}
+	alerts, err := os.ReadFile("../docs/monitoring/alerts.yaml")
+	check(t, err)
+	names := regexp.MustCompile(`understudy_mirror_\w+`).FindAllString(string(alerts), -1)
+	if len(names) == 0 {
+		t.Error("no alert names a metric of a mirror")
+	}
+	for _, name := range names {
+		check(t, get(m.Monitoring, "/metrics", 200, name+`{understudy_group="`+c.Service+`"}`))
 	}
 }
 

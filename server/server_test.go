@@ -355,18 +355,6 @@ func TestFlagsOverrideTheEnvironment(t *testing.T) {
 	}
 }
 
-func TestGuideListsEveryFlag(t *testing.T) {
-	guide, err := os.ReadFile("../docs/guides/server.md")
-	check(t, err)
-	flags := new(flag.FlagSet)
-	check(t, new(server.Config).Parse(flags, nil))
-	flags.VisitAll(func(f *flag.Flag) {
-		if !strings.Contains(string(guide), "`-"+f.Name+"`") {
-			t.Errorf("the guide omits -%s", f.Name)
-		}
-	})
-}
-
 func TestMainRunsAProcess(t *testing.T) {
 	t.Parallel()
 	command := func(args ...string) (*exec.Cmd, *strings.Builder) {

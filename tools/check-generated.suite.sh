@@ -1,4 +1,4 @@
-# Suite: Fails if the generated code in proto/ or in the template of init is out of date. make lint includes it.
+# Suite: Fails if the generated code in proto/, the template of init or a reference page is out of date. make lint includes it.
 # Duration: seconds
 # Needs: Go
 # Runs: ci
@@ -14,3 +14,4 @@ if ! diff -ruN "$tmp/tree" "$tmp/generated" || ! diff -ruN "$TEMPLATE" "$tmp/tem
 	echo "check-generated: the generated code is out of date; run make generate"
 	exit 1
 fi
+tools/generate-reference.sh

@@ -22,7 +22,8 @@ import (
 
 // archiveHelp ends the help of the commands that read an archive.
 const archiveHelp = `ARCHIVE is the location in the service's -archive flag: s3://BUCKET/PREFIX or a directory. Credentials
-come from the standard AWS sources. Reading an archive needs neither etcd nor a running group.`
+come from the standard AWS sources. Reading an archive needs neither etcd nor a running group. Its
+timeout defaults to one hour, and it prints its progress to the standard error every 2 s.`
 
 // archiveFlags holds the flags of the commands that read an archive.
 type archiveFlags struct {
@@ -32,7 +33,8 @@ type archiveFlags struct {
 
 func (a *archiveFlags) register(cmd *cobra.Command) {
 	cmd.Flags().StringVar(&a.identityFile, "identity", "", "`file` with the age keys that decrypt the archive")
-	cmd.Flags().StringVar(&a.timeline, "timeline", "", "read only the timeline with this `name`")
+	cmd.Flags().StringVar(&a.timeline, "timeline", "", "read only the timeline with this `name`; snapshot save "+
+		"also needs it if a superseded timeline has entries that are later than the start of its successor")
 }
 
 // isArchive reports whether location is a URL or an existing directory.

@@ -34,10 +34,12 @@ func (e *exporter) register(cmd *cobra.Command) {
 	f := cmd.Flags()
 	f.Uint64Var(&e.before, "before", 0, "end just before this `entry` of the archive")
 	f.Uint64Var(&e.through, "through", 0, "end with this `entry` of the archive, so that a replay executes it")
-	f.Var(&e.at, "at", "end with the archive's last entry at or before this time")
+	f.Var(&e.at, "at", "end with the archive's last entry at or before this time; "+
+		"warns if that entry is more than 5s older")
 	f.Var(&e.since, "since", "start at or before this time, so that a replay executes all later entries")
 	f.BoolVar(&e.ignoreMoves, "ignore-moves", false,
-		"accept a point before a move of slots; restoring that file can lose their rows")
+		"accept a point before a move of slots, which snapshot status lists as replay only; "+
+			"restoring that file can lose their rows")
 }
 
 // changedFlags returns those of the named flags that are set.

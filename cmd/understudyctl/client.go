@@ -54,7 +54,8 @@ func (flags *globalFlags) register(f *pflag.FlagSet) {
 	f.StringVar(&flags.prefix, "etcd-prefix", election.DefaultPrefix, "`prefix` of the groups' keys in etcd")
 	f.StringVar(&flags.etcdTLSDir, "etcd-tls", "",
 		"`directory` with ca.crt for etcd, and optionally tls.crt and tls.key")
-	f.StringVar(&flags.user, "etcd-user", "", "`name` of an etcd user with read access to the group's keys")
+	f.StringVar(&flags.user, "etcd-user", "", "`name` of an etcd user with read access to the group's keys; "+
+		"a command that needs write access says so")
 	f.StringVar(&flags.passwordFile, "etcd-password-file", "", "`file` containing the etcd user's password")
 	f.StringVar(&flags.namespace, "kubernetes", "",
 		"use the groups in this Kubernetes `namespace` instead of etcd; connects like kubectl")
@@ -62,7 +63,8 @@ func (flags *globalFlags) register(f *pflag.FlagSet) {
 		"with --kubernetes outside a pod, dial the pods' addresses instead of using kubectl port-forward")
 	f.StringVar(&flags.tlsDir, "tls", "", "`directory` with ca.crt, tls.crt and tls.key for the replicas")
 	f.BoolVar(&flags.insecure, "insecure", false, "allow plaintext connections to replicas on non-loopback addresses")
-	f.DurationVar(&flags.timeout, "timeout", 5*time.Second, "timeout for a command, or for each poll of watch")
+	f.DurationVar(&flags.timeout, "timeout", 5*time.Second, "timeout for a command, unless its help names another, "+
+		"or for each poll of watch or page of scan; for each query of the status page it defaults to 2s")
 }
 
 // cluster holds the connection to the store and the credentials for the replicas.

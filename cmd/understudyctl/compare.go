@@ -24,8 +24,8 @@ func newCompare(flags *globalFlags) *cobra.Command {
 snapshots or, with --call, the responses of read-only methods. Writing calls wait while those run,
 for at most 2 s.
 
-It fails if a backup differs or cannot be compared, and repairs nothing. Raise --timeout for a large
-state. This command requires an operator certificate: see --tls.`,
+It fails if a backup differs or cannot be compared, and names up to three rows that differ. It repairs
+nothing. Raise --timeout for a large state. This command requires an operator certificate: see --tls.`,
 		Example: `  understudyctl compare greeter
   understudyctl compare bank --call '/bank.v1.Bank/Balance={"account":"alice"}'`,
 		Args:              usage(cobra.ExactArgs(1)),

@@ -21,7 +21,7 @@ func newDev(flags *globalFlags) *cobra.Command {
 		Use:   "dev [-- COMMAND...]",
 		Short: "Run etcd, the status page and three replicas for development",
 		Long: `dev runs an embedded etcd on the loopback address in --etcd, and the status page, until interrupted.
-It then deletes etcd's data.
+It then deletes etcd's data. The build tag noetcd omits the etcd server.
 
 It also runs COMMAND three times, as the replicas a, b and c. COMMAND must call server.Main, which
 dev configures through the environment. dev prints each replica's role and process ID, and restarts

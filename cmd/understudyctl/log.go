@@ -29,6 +29,14 @@ line per entry. Pass an entry's number to snapshot save, to replay the call or t
 It lists each timeline in turn; a restore starts a new one, which reuses entry numbers. It reports
 damaged or missing objects, continues after them, and then exits with code 1.
 
+A call without a key may write any row, so with --key, log says how many such calls it has omitted.
+
+A line of JSON has timeline, entry, time and kind, and where they apply method, keys, principal,
+metadata and request. Without --all, the kind is call, timer, stream open, stream message or stream
+close. Keys that are not UTF-8 appear as keysBase64. A request that cannot be decoded appears as
+requestBase64, with an error. So do the messages of a stream that opened before the entries that log
+has read.
+
 ` + timeHelp + "\n\n" + archiveHelp,
 		Example: `  understudyctl log bank s3://acme/prod --since 14:00 --method Close --key ada --principal ops
   understudyctl log bank /mnt/archive --since 2h --output json | jq 'select(.request.to == "eve")'`,
@@ -54,11 +62,14 @@ damaged or missing objects, continues after them, and then exits with code 1.
 	f := cmd.Flags()
 	f.Var(&l.since, "since", "omit the entries before this time")
 	f.Var(&l.until, "until", "omit the entries after this time")
-	f.StringVar(&l.filter.method, "method", "", "only the calls of the method or the timer with this `name`")
+	f.StringVar(&l.filter.method, "method", "", "only the calls of the method or the timer with this `name`; "+
+		"a method's service and package are optional")
 	f.StringVar(&l.filter.key, "key", "", "only the calls with this `key`, or with a key above or below it")
 	f.StringVar(&l.filter.principal, "principal", "", "only the calls of the principal with this `name`")
-	f.BoolVar(&l.filter.all, "all", false, "include the library's own entries, such as the results of side effects")
-	f.BoolVar(&l.showMetadata, "metadata", false, "show the logged metadata, which may contain credentials")
+	f.BoolVar(&l.filter.all, "all", false, "include the library's own entries, such as sessions, moves and the "+
+		"results of side effects, without their contents")
+	f.BoolVar(&l.showMetadata, "metadata", false, "show the logged metadata, which may contain credentials; "+
+		"binary values are in base64")
 	return cmd
 }
 

@@ -28,7 +28,8 @@ func newShardsList(flags *globalFlags) *cobra.Command {
 		Use:   "list SERVICE",
 		Short: "Show the slots of each group",
 		Long: `list asks every group which slots it serves. Its exit code is 4 if a group does not respond, or if a
-slot is moving or has no owner. Computing the sizes takes time in proportion to the number of rows.`,
+slot is moving or has no owner. Computing the sizes takes time in proportion to the number of rows.
+It waits 1 s for a group that does not respond; see --timeout.`,
 		Example: `  understudyctl shards list bank --key alice`,
 		Args:    usage(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {

@@ -1,7 +1,6 @@
 package main
 
 import (
-	"os"
 	"regexp"
 	"slices"
 	"strings"
@@ -49,28 +48,16 @@ c        -        gone     -      -         -        -            -         -   
 	}
 }
 
-func TestHelpAndReferenceDescribeEveryStatusColumn(t *testing.T) {
+func TestHelpDescribesEveryStatusColumn(t *testing.T) {
 	t.Parallel()
 	header, _, _ := strings.Cut(sampleTable(), "\n")
 	printed := strings.Fields(header)[1:] // the first column is the replica's name
 
-	const page = "docs/reference/understudyctl.md"
-	reference, err := os.ReadFile("../../" + page)
-	if err != nil {
-		t.Fatal(err)
+	var described []string
+	for _, m := range regexp.MustCompile(`(?m)^  ([A-Z][A-Z-]+) `).FindAllStringSubmatch(columns, -1) {
+		described = append(described, m[1])
 	}
-	_, section, _ := strings.Cut(string(reference), "\n## Status columns\n")
-	section, _, _ = strings.Cut(section, "\n## ")
-
-	// A description is a row of a Markdown table, or a line of the help with an indent of two.
-	description := regexp.MustCompile(`(?m)^[| ] ([A-Z][A-Z-]+) `)
-	for source, text := range map[string]string{"the help": columns, page: section} {
-		var described []string
-		for _, m := range description.FindAllStringSubmatch(text, -1) {
-			described = append(described, m[1])
-		}
-		if !slices.Equal(described, printed) {
-			t.Errorf("%s describes the columns %v, but status prints %v", source, described, printed)
-		}
+	if !slices.Equal(described, printed) {
+		t.Errorf("the help describes the columns %v, but status prints %v", described, printed)
 	}
 }

@@ -3,7 +3,7 @@
 // docs/reference/compatibility.md lists what each failure costs.
 //
 // Do not add a probe. Users choose the version of grpc-go, so no test can cover theirs in advance.
-// Where gRPC has no API, state a limit in docs/concepts/differences.md instead.
+// Where gRPC has no API, state a limit in test/sim/differential/limits.go instead.
 package grpcprobe
 
 import (

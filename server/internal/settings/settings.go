@@ -41,16 +41,19 @@ type Common struct {
 func (c *Common) Declare(f *flag.FlagSet) {
 	f.BoolVar(&c.Dev, "dev", c.Dev,
 		"development mode: plaintext on loopback, and no state is saved; without -etcd, one process serves alone")
-	f.StringVar(&c.Etcd, "etcd", c.Etcd, "comma-separated `host:port` list of etcd")
+	f.StringVar(&c.Etcd, "etcd", c.Etcd, "comma-separated `host:port` list of etcd; a replica needs it or -kubernetes")
 	f.StringVar(&c.EtcdPrefix, "etcd-prefix", c.EtcdPrefix, "`prefix` of the keys in etcd (default /understudy/)")
-	PathVar(f, &c.EtcdTLS, "etcd-tls", "`directory` with ca.crt for etcd, and optionally tls.crt and tls.key")
+	PathVar(f, &c.EtcdTLS, "etcd-tls", "`directory` with ca.crt for etcd, and optionally tls.crt and tls.key; "+
+		"an etcd on another host needs it or -etcd-insecure")
 	f.StringVar(&c.EtcdUser, "etcd-user", c.EtcdUser, "`name` of the etcd user")
 	PathVar(f, &c.EtcdPasswordFile, "etcd-password-file", "`file` with the etcd user's password")
 	f.BoolVar(&c.EtcdInsecure, "etcd-insecure", c.EtcdInsecure, "allow plaintext to an etcd on another host")
-	f.StringVar(&c.Kubernetes, "kubernetes", c.Kubernetes, "use the Kubernetes API in this `namespace` instead of etcd")
+	f.StringVar(&c.Kubernetes, "kubernetes", c.Kubernetes,
+		"use the Kubernetes API in this `namespace` instead of etcd; needs the option WithKubernetes")
 	f.StringVar(&c.Seeds, "seeds", c.Seeds,
 		"comma-separated `host:port` list of replicas, through which a client finds a service without a store")
-	PathVar(f, &c.TLS, "tls", "`directory` with ca.crt, tls.crt and tls.key, which may be replaced at any time")
+	PathVar(f, &c.TLS, "tls", "`directory` with ca.crt, tls.crt and tls.key, which may be replaced at any time; "+
+		"required without -insecure or -dev")
 	f.BoolVar(&c.Insecure, "insecure", c.Insecure,
 		"use plaintext instead of -tls; anyone who can connect can read and change the state")
 }

@@ -11,8 +11,9 @@ import (
 )
 
 // A Difference is a way in which a group does not behave like a single gRPC server. The suite
-// allows only those in [Inherent] and [Limits], and the documentation has the same lists. It either
-// excuses a difference when it compares two runs, or avoids it in its scripts.
+// allows only those in [Inherent] and [Limits], and either excuses a difference when it compares
+// two runs, or avoids it in its scripts. make generate copies both lists to
+// docs/reference/grpc-differences.md, so links are relative to that page.
 type Difference struct {
 	What, Why string
 }
@@ -25,8 +26,8 @@ var Inherent = []Difference{
 
 var (
 	deterministicHandler = Difference{
-		"A replicated handler must be [deterministic](determinism.md), and starts goroutines with " +
-			"`understudy.Go`. Its panic fails the call, not the process.",
+		"A replicated handler must be [deterministic](../concepts/determinism.md), and starts goroutines " +
+			"with `understudy.Go`. Its panic fails the call, not the process.",
 		"Every replica runs it, so a crash would stop them all.",
 	}
 	replicatedContext = Difference{
