@@ -19,7 +19,7 @@ func IsTooDeep(m proto.Message, encoded []byte) bool {
 }
 
 // exceeds reports whether the encoded message b, which counts as one level, has more than depth
-// levels. l describes b's type. It ignores the fields that follow a malformed one.
+// levels. l describes b's type.
 func (l *layout) exceeds(b []byte, depth int) bool {
 	if depth == 0 {
 		return true
@@ -27,8 +27,8 @@ func (l *layout) exceeds(b []byte, depth int) bool {
 
 	for len(b) >= minLevelSize*depth {
 		number, content, size := consumeField(b)
-		if size < 0 {
-			return false
+		if size < 0 { // the encoder writes no malformed field, so this group is too deep for protowire
+			return true
 		}
 		if len(content) >= minLevelSize*(depth-1) {
 			if inner := l.field(number); inner != nil && inner.exceeds(content, depth-1) {

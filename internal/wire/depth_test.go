@@ -1,11 +1,18 @@
 package wire
 
 import (
+	"bytes"
 	"fmt"
 	"math/rand/v2"
+	"slices"
 	"testing"
 
+	"google.golang.org/protobuf/encoding/prototext"
+	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protodesc"
+	"google.golang.org/protobuf/types/descriptorpb"
+	"google.golang.org/protobuf/types/dynamicpb"
 	"google.golang.org/protobuf/types/known/structpb"
 
 	"github.com/understudy-rpc/understudy/internal/format"
@@ -48,6 +55,32 @@ func TestMessageIsTooDeepIfAndOnlyIfItCannotBeDecoded(t *testing.T) {
 	}
 	if len(seen) != 2 {
 		t.Error("the values do not reach both sides of the limit")
+	}
+}
+
+// Groups, and the delimited messages of editions, have an end tag instead of a length.
+func TestDelimitedMessageIsTooDeepIfAndOnlyIfItCannotBeDecoded(t *testing.T) {
+	file := new(descriptorpb.FileDescriptorProto)
+	err := prototext.Unmarshal([]byte(`name: "node.proto" syntax: "editions" edition: EDITION_2023
+		options {features {message_encoding: DELIMITED}}
+		message_type {name: "Node" field {name: "next" number: 1 type: TYPE_MESSAGE type_name: ".Node"}}`), file)
+	if err != nil {
+		t.Fatal(err)
+	}
+	descriptor, err := protodesc.NewFile(file, nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	for _, levels := range []int{100, 2 * format.MaxRowDepth} { // decoding takes quadratic time below the limit
+		encoded := slices.Concat(
+			bytes.Repeat(protowire.AppendTag(nil, 1, protowire.StartGroupType), levels-1),
+			bytes.Repeat(protowire.AppendTag(nil, 1, protowire.EndGroupType), levels-1))
+		node := dynamicpb.NewMessage(descriptor.Messages().Get(0))
+		err := proto.Unmarshal(encoded, node)
+		if got := IsTooDeep(node, encoded); got != (err != nil) {
+			t.Errorf("%d levels: IsTooDeep() = %t, but Unmarshal() = %v", levels, got, err)
+		}
 	}
 }
 
