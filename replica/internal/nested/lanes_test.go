@@ -234,3 +234,23 @@ func TestCallsForADeadShardAreRarelyRoutedButFollowTheirSlots(t *testing.T) {
 		s.stop()
 	})
 }
+
+func TestCallForAHealthyShardLeavesAtOnceBesideADeadOne(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		healthy := flow{slot: 1}
+		s := newShardedService(t)
+		s.locked(func() {
+			s.isDead["a"] = true
+			s.owners[healthy.slot] = "b"
+		})
+		s.send(flow{})
+
+		for range 10 {
+			time.Sleep(time.Second)
+			s.send(healthy)
+			time.Sleep(2 * time.Millisecond) // Deliver takes one
+			s.wantExecuted(healthy)
+		}
+		s.stop()
+	})
+}

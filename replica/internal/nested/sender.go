@@ -69,8 +69,8 @@ type Sender struct {
 	updating chan struct{}
 
 	// These fields are guarded by caller.mu.
-	spare      map[route][]*link // channels whose session is not in the log yet
-	delivering map[string]bool   // the targets for which deliver is running
+	spare      map[route][]*link        // channels whose session is not in the log yet
+	delivering map[string]chan struct{} // by target, the arrivals of each running call of deliver
 	outbox     outbox
 }
 
@@ -79,7 +79,7 @@ type Sender struct {
 // so that a takeover in a called group does not wait for the previous primary.
 func (c *Caller) Lead(ctx context.Context, cfg Config) *Sender {
 	s := &Sender{cfg: cfg, log: cfg.Logger, ctx: ctx, caller: c, updating: make(chan struct{}, 1),
-		spare: map[route][]*link{}, delivering: map[string]bool{},
+		spare: map[route][]*link{}, delivering: map[string]chan struct{}{},
 		outbox: outbox{queues: map[string]*list.List{}, byKey: map[string]*list.Element{}}}
 	c.mu.Lock()
 	defer c.mu.Unlock()
