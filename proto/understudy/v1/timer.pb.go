@@ -48,9 +48,12 @@ type Timer struct {
 	// The number of grace periods that the lease has had.
 	Extensions uint32 `protobuf:"varint,11,opt,name=extensions,proto3" json:"extensions,omitempty"`
 	// When `due_us` was set, in Unix microseconds. Earlier outages and steps do not extend a lease.
-	SetUs         int64 `protobuf:"varint,12,opt,name=set_us,json=setUs,proto3" json:"set_us,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	SetUs int64 `protobuf:"varint,12,opt,name=set_us,json=setUs,proto3" json:"set_us,omitempty"`
+	// An operator has retried the timer while it had `maybe_fired`. That releases its calls, which the
+	// operator can check, but not the tasks that it starts with a random key. Since protocol 3.
+	RetriedMaybeFired bool `protobuf:"varint,13,opt,name=retried_maybe_fired,json=retriedMaybeFired,proto3" json:"retried_maybe_fired,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *Timer) Reset() {
@@ -165,6 +168,13 @@ func (x *Timer) GetSetUs() int64 {
 		return x.SetUs
 	}
 	return 0
+}
+
+func (x *Timer) GetRetriedMaybeFired() bool {
+	if x != nil {
+		return x.RetriedMaybeFired
+	}
+	return false
 }
 
 // Wake starts the turn in which a timer fires.
@@ -512,7 +522,7 @@ var File_understudy_v1_timer_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_timer_proto_rawDesc = "" +
 	"\n" +
-	"\x19understudy/v1/timer.proto\x12\runderstudy.v1\"\xaf\x02\n" +
+	"\x19understudy/v1/timer.proto\x12\runderstudy.v1\"\xdf\x02\n" +
 	"\x05Timer\x12\x15\n" +
 	"\x06due_us\x18\x01 \x01(\x03R\x05dueUs\x12\x12\n" +
 	"\x04keys\x18\x02 \x03(\fR\x04keys\x12\x15\n" +
@@ -530,7 +540,8 @@ const file_understudy_v1_timer_proto_rawDesc = "" +
 	"\n" +
 	"extensions\x18\v \x01(\rR\n" +
 	"extensions\x12\x15\n" +
-	"\x06set_us\x18\f \x01(\x03R\x05setUs\"\x83\x01\n" +
+	"\x06set_us\x18\f \x01(\x03R\x05setUs\x12.\n" +
+	"\x13retried_maybe_fired\x18\r \x01(\bR\x11retriedMaybeFired\"\x83\x01\n" +
 	"\x04Wake\x12\x12\n" +
 	"\x04keys\x18\x01 \x03(\fR\x04keys\x12\x14\n" +
 	"\x05table\x18\x02 \x01(\tR\x05table\x12\x10\n" +

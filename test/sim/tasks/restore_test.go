@@ -2,6 +2,7 @@ package tasks
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"strings"
 	"sync/atomic"
@@ -60,6 +61,49 @@ func TestRestoreHoldsBackATaskWithARandomKey(t *testing.T) {
 			})
 		})
 	}
+}
+
+// The snapshot has a dead letter, which the operator retries before the restore and again after it.
+func TestRetryOfARestoredDeadLetterHoldsBackATaskWithARandomKey(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
+		var isRepaired atomic.Bool
+		reminder := understudy.NewTimer("reminder")
+		pay := func(ctx context.Context, key understudy.Path) error {
+			if !isRepaired.Load() {
+				return errors.New("broken")
+			}
+			payout.Start(ctx, understudy.Key(key, "named"), wrapperspb.String("named"))
+			payout.Start(ctx, understudy.Key(key, understudy.Rand(ctx).Uint64()), wrapperspb.String("random"))
+			return nil
+		}
+
+		p := newProvider(t, 0)
+		s := new(service)
+		declared := declare(payout.Handle(p.run("payout"), nil), reminder.Handle(pay))
+		u := s.release(declared...).StartUnit(t)
+		g := &group{Cluster: u.Cluster, service: s, t: t, conn: u.Dial("client")}
+		g.do("ann", func(ctx context.Context) { reminder.Set(ctx, "ann/1", understudy.Now(ctx)) })
+		_ = u.Advance(17 * time.Hour) // all attempts fail
+		snapshot, err := g.SaveSnapshot()
+		g.must(err)
+
+		isRepaired.Store(true)
+		g.wantOperated(1, retryDead, "", "ann")
+		time.Sleep(time.Second)
+		p.wantExecuted("payout named", "payout random")
+
+		g = start(t, declared)
+		g.restore(snapshot)
+		g.wantOperated(1, retryDead, "", "ann")
+		time.Sleep(15 * time.Second)
+		p.wantExecuted("payout named", "payout random")
+		if l := g.wantOperated(1, retryDead, "", "ann")[0]; !strings.HasPrefix(l.GetError(), "not attempted") {
+			t.Errorf("the dead letter is %v", l)
+		}
+		time.Sleep(time.Second)
+		p.wantExecuted("payout named", "payout random", "payout random")
+		wantEqualReplicas(t, g.Cluster)
+	})
 }
 
 // An Env has a sequence of its own, which differs after a restore too.
