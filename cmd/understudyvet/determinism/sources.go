@@ -16,6 +16,8 @@ const (
 	followFunc     = rootPackage + ".Follow"
 	timerHandle    = "(*" + rootPackage + ".Timer).Handle"
 	taskHandle     = "(*" + rootPackage + ".Task[Q, R]).Handle"
+	taskStart      = "(*" + rootPackage + ".Task[Q, R]).Start"
+	randFunc       = rootPackage + ".Rand"
 )
 
 // kind is a class of hazards.
@@ -28,8 +30,9 @@ const (
 	goroutine    kind = "goroutine"
 	wait         kind = "blocking wait"
 	mapOrder     kind = "map order"
-	marshaledMap kind = "marshaled map" // protobuf and gob encode the entries in a random order
-	unstableText kind = "unstable text" // its spacing depends on a hash of the binary
+	marshaledMap kind = "marshaled map"   // protobuf and gob encode the entries in a random order
+	unstableText kind = "unstable text"   // its spacing depends on a hash of the binary
+	randomKey    kind = "random task key" // a hazard only in a timer, and in the function done of a task
 	liveRead     kind = "live read"
 	write        kind = "write" // the only hazard of a read, and none in a replicated method
 )
@@ -45,6 +48,8 @@ var remedies = map[kind]string{
 	write:      "move the write to a method that is not read-only, or to the handler of an understudy.Timer",
 
 	marshaledMap: "use proto.MarshalOptions{Deterministic: true}; with gob, encode a sorted slice instead",
+	randomKey: "a restore can repeat this handler with other numbers; build the key from the given key and the step, " +
+		"as in Key(plan, month), and call Rand only after Start",
 	unstableText: "its spacing differs between builds; use the message itself, or pass JSON through json.Compact " +
 		"and add " + ignoreDirective,
 }
@@ -69,7 +74,7 @@ var sources = map[string]kind{
 	"(*" + rootPackage + ".Table[V]).Put": write, "(*" + rootPackage + ".Table[V]).Delete": write,
 	"(*" + rootPackage + ".Timer).Set": write, "(*" + rootPackage + ".Timer).Cancel": write,
 	"(*" + rootPackage + ".Topic[V]).Append": write, "(*" + rootPackage + ".Topic[V]).Delete": write,
-	"(*" + rootPackage + ".Task[Q, R]).Start": write,
+	taskStart: write,
 
 	"(*" + rootPackage + ".Topic[V]).Follow": liveRead,
 }
