@@ -102,6 +102,23 @@ func recordFatal(f func()) (message string) {
 	return ""
 }
 
+func TestAwaitInSyncWaitsForARestartedReplica(t *testing.T) {
+	for _, n := range []int{2, 3} {
+		synctest.Test(t, func(t *testing.T) {
+			c := understudytest.New(t, n, registerCounter)
+			for i := range 4 * n {
+				i %= n
+				c.Kill(i)
+				c.Start(i)
+				c.AwaitInSync(n)
+				if role := c.Replica(i).Status().Role; role != replica.RolePrimary && role != replica.RoleBackup {
+					t.Fatalf("replica %d of %d has the role %v", i, n, role)
+				}
+			}
+		})
+	}
+}
+
 func TestReplicaThatNeverStartedCausesNoPanic(t *testing.T) {
 	type cluster = *understudytest.Cluster
 	const neverStarted = "replica 1 was never started"

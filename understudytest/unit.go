@@ -4,8 +4,8 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"fmt"
 	"log/slog"
+	"maps"
 	"math"
 	"slices"
 	"sync"
@@ -29,15 +29,15 @@ import (
 //		...
 //	})
 //
-// A timer or a task that fails also fails the test, unless [Unit.Advance] returns its error.
+// A timer or a task that fails also fails the test, unless [Unit.Advance] returns its error. So
+// does a handler's one-way call that becomes a dead letter.
 type Unit struct {
 	// Cluster is the unit's group, for example for [Beside], or for the status of replica 0.
 	Cluster *Cluster
 
 	hooks    replay.Hooks
 	rows     testRows
-	failures timerFailures
-	logLevel slog.LevelVar // of the default logger
+	failures failures
 }
 
 // NewUnit is like [New] for one replica, with two other defaults: all callers have the principal
@@ -54,10 +54,9 @@ func NewUnit[R Register](t testing.TB, register R, opts ...Option) *Unit {
 		}
 	})
 
-	u.logLevel.Set(slog.LevelError)
 	defaults := []Option{
 		ReplicaOptions(replica.WithPrincipal(replica.Anonymous)),
-		Logger(slog.New(slog.NewTextHandler(t.Output(), &slog.HandlerOptions{Level: &u.logLevel}))),
+		Logger(slog.New(slog.NewTextHandler(t.Output(), &slog.HandlerOptions{Level: slog.LevelError}))),
 	}
 	c := New(t, 1, register, slices.Concat(defaults, opts, []Option{u.attach})...)
 	c.await("the replica to be ready", func() bool { return c.Replica(0).Status().NotReadyReason == "" })
@@ -78,10 +77,11 @@ func (u *Unit) attach(c *Cluster) {
 	c.units.all = append(c.units.all, u)
 	c.wall = func(string) func() time.Time { return c.units.now }
 	c.unitHooks = &u.hooks
-	u.hooks = replay.Hooks{OnTimer: u.failures.record, AllowsInternal: true, RunsTwice: c.runsTwice}
+	u.hooks = replay.Hooks{OnTimer: u.failures.recordTimer, OnDeadLetter: u.failures.recordDeadLetter,
+		OnTask: c.units.addTask, AllowsInternal: true}
 	c.outer = []grpc.DialOption{
-		grpc.WithChainUnaryInterceptor(u.rows.interceptUnary),
-		grpc.WithChainStreamInterceptor(u.rows.interceptStream),
+		grpc.WithChainUnaryInterceptor(c.units.interceptUnary),
+		grpc.WithChainStreamInterceptor(c.units.interceptStream),
 	}
 }
 
@@ -94,9 +94,9 @@ func (u *Unit) Dial(host string, opts ...grpc.DialOption) *grpc.ClientConn {
 // Context returns a context on the replica's rows, with which the test can prepare and read them,
 // as with [Context]. [understudy.Now] returns the unit's time.
 //
-// The context's writes commit in [Unit.Advance], and when the test next uses one of the unit's
-// connections. They bypass the log, so do not restart the replica or add another afterwards. Do not
-// use the context while another goroutine makes calls.
+// The context's writes commit in [Unit.Advance], and when the test next uses a connection to any
+// unit. They bypass the log, so do not restart the replica or add another afterwards. Do not use
+// the context while another goroutine makes calls.
 func (u *Unit) Context() context.Context { return u.rows.ctx }
 
 const (
@@ -112,19 +112,20 @@ const (
 // times, tasks run, TTLs end, one-way calls arrive, and ordered streams time out in
 // understudy.Wait. When it returns, every goroutine of the bubble is blocked.
 //
-// It returns the first error of a timer or a task since the previous Advance, or nil, and drops the
-// later errors. A failure does not stop the clock, so the group retries as usual. A timer that
-// fires 10,000 times at one instant counts as failed.
+// It returns nil, or joins the failures since the previous Advance: the errors of timers and tasks,
+// and of one-way calls that have become dead letters. It omits an error whose text it already has
+// under the same name. A failure does not stop the clock, so the group retries as usual. A timer
+// that fires 10,000 times at one instant counts as failed.
 //
 // For the first minute, Advance sleeps. It then skips the time in which nothing is due, so a month
-// costs little more. Skipped time passes for understudy.Now, but not for package time, and hence
-// not for deadlines, understudy.RetryOnChange, live reads and a [Cluster] that is no unit. Use
-// time.Sleep for those, and for a side effect that takes more than a minute.
+// costs little more. It is slow while a one-way call is retried, because it cannot skip that time.
+//
+// Skipped time passes for understudy.Now, but not for package time, and hence not for your fakes,
+// deadlines, understudy.RetryOnChange, live reads and a [Cluster] that is no unit. For those, and
+// for a side effect that takes more than a minute, call time.Sleep(d) and then Advance(0).
 func (u *Unit) Advance(d time.Duration) error {
 	s := u.Cluster.units
-	for _, unit := range s.all {
-		unit.rows.commit()
-	}
+	s.commit()
 
 	end := s.now().Add(d)
 	s.sleep(min(d, settleTime))
@@ -133,17 +134,62 @@ func (u *Unit) Advance(d time.Duration) error {
 		s.goToNextStop(end)
 	}
 
-	var err error
+	var errs []error
 	for _, unit := range s.all {
-		err = cmp.Or(err, unit.failures.take())
+		errs = append(errs, unit.failures.take())
 	}
-	return err
+	return errors.Join(errs...)
 }
 
-// units holds the units on one network, which share a wall clock.
+// units holds the units on one network, which share a wall clock, and what [Retries] needs of that
+// network.
 type units struct {
 	all     []*Unit
 	skipped atomic.Int64 // a time.Duration
+
+	mu    sync.Mutex
+	tasks map[string]replay.Task // all that have run, by idempotency key
+	stops []func()               // of the groups and the library's clients, in the order of their starts
+}
+
+// addTask implements replay.Hooks.OnTask.
+func (s *units) addTask(task replay.Task) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.tasks == nil {
+		s.tasks = map[string]replay.Task{}
+	}
+	s.tasks[task.IdempotencyKey] = task
+}
+
+// listTasks returns the tasks that have run, sorted by name and key.
+func (s *units) listTasks() []replay.Task {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return slices.SortedFunc(maps.Values(s.tasks), func(a, b replay.Task) int {
+		return cmp.Or(cmp.Compare(a.Name, b.Name), cmp.Compare(a.Key, b.Key))
+	})
+}
+
+// stopAtEnd calls stop once: in stopAll, or else when the test ends.
+func (s *units) stopAtEnd(t testing.TB, stop func()) {
+	stop = sync.OnceFunc(stop)
+	t.Cleanup(stop)
+
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.stops = append(s.stops, stop)
+}
+
+// stopAll stops the network's groups and clients, as the end of the test would.
+func (s *units) stopAll() {
+	s.mu.Lock()
+	stops := s.stops
+	s.mu.Unlock()
+
+	for _, stop := range slices.Backward(stops) {
+		stop()
+	}
 }
 
 func (s *units) now() time.Time { return time.Now().Add(time.Duration(s.skipped.Load())) }
@@ -232,63 +278,4 @@ func (s *units) skip(d time.Duration) {
 	for _, u := range s.all {
 		u.hooks.Primary.SkipTime(d)
 	}
-}
-
-// maxFirings limits how often one timer may fire without the clock advancing.
-const maxFirings = 10_000
-
-// timerFailures collects the failures of a unit's timers and tasks. It is safe for concurrent use.
-type timerFailures struct {
-	mu      sync.Mutex
-	first   error // since the last call of take
-	instant time.Time
-	firings map[timerID]int // at that instant
-	endless timerID         // the timer that has reached maxFirings
-}
-
-type timerID struct{ name, key string }
-
-// record implements replay.Hooks.OnTimer.
-func (f *timerFailures) record(name, key string, err error) {
-	// Fake time advances only while all goroutines are blocked, so an endless series of firings
-	// would hang the test.
-	if f.add(timerID{name, key}, err) {
-		time.Sleep(time.Second)
-	}
-}
-
-func (f *timerFailures) add(id timerID, err error) (isEndless bool) {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-
-	if now := time.Now(); !now.Equal(f.instant) {
-		f.instant = now
-		f.firings = map[timerID]int{}
-	}
-	f.firings[id]++
-	if f.firings[id] == maxFirings {
-		f.endless = id
-		err = errors.New("it keeps the clock from advancing; set it to a time after understudy.Now")
-	}
-
-	if err != nil && f.first == nil {
-		f.first = fmt.Errorf("understudytest: timer or task %q of key %q has failed: %w", id.name, id.key, err)
-	}
-	return f.endless == id
-}
-
-// hasEndless reports whether a timer has reached maxFirings.
-func (f *timerFailures) hasEndless() bool {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	return f.endless != timerID{}
-}
-
-// take returns the first failure since its last call, or nil.
-func (f *timerFailures) take() error {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	err := f.first
-	f.first = nil
-	return err
 }

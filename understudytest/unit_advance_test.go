@@ -151,6 +151,46 @@ func TestAdvanceReturnsTheErrorOfATimerThatIsRolledBackAndRetried(t *testing.T) 
 	})
 }
 
+func TestExpectedErrorOfATimerHidesNoOther(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		errUnexpected := errors.New("unexpected")
+		u := newUnit(t, tick.Handle(func(_ context.Context, key understudy.Path) error {
+			if key == "later" {
+				return errUnexpected
+			}
+			return errDeclined
+		}))
+		ctx := u.Context()
+		tick.Set(ctx, "first", understudy.Now(ctx))
+		tick.Set(ctx, "later", understudy.Now(ctx).Add(time.Second))
+
+		text := fmt.Sprint(u.Advance(time.Minute))
+		if strings.Count(text, errDeclined.Error()) != 1 || strings.Count(text, errUnexpected.Error()) != 1 {
+			t.Errorf("Advance returned %q, want each error once", text)
+		}
+	})
+}
+
+func TestOneWayCallThatBecomesADeadLetterFailsTheTest(t *testing.T) {
+	r := new(recorder)
+	synctest.Test(t, func(t *testing.T) {
+		r.TB = t
+		u := understudytest.Calling(func(p *understudytest.Process) understudytest.Release {
+			conn := p.Dial("test")
+			return teller{put: func(ctx context.Context) (string, error) { return "", post(ctx, conn, 13) }}.release()
+		}).StartUnit(r)
+		conn := u.Dial("client")
+
+		put(t.Context(), conn)
+		if err := u.Advance(time.Second); status.Code(err) != codes.FailedPrecondition {
+			t.Errorf("Advance returned %v, want the error of the call", err)
+		}
+		put(t.Context(), conn)
+		time.Sleep(time.Second)
+	})
+	r.wantError(t, tellerPath+"Post", "dead letter", "unlucky", "Unit.Advance")
+}
+
 func TestFailedTimerFailsATestThatDoesNotAdvance(t *testing.T) {
 	r := new(recorder)
 	synctest.Test(t, func(t *testing.T) {

@@ -233,3 +233,23 @@ func TestUnitsCallEachOtherAndShareAClock(t *testing.T) {
 		}
 	})
 }
+
+func TestCallFromAnotherUnitSeesThePreparedRows(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		shop := understudytest.Calling(func(p *understudytest.Process) understudytest.Release {
+			wallet := p.Dial("wallet")
+			return teller{put: func(ctx context.Context) (string, error) { return put(ctx, wallet), nil }}.release()
+		}).StartUnit(t)
+		wallet := teller{put: func(ctx context.Context) (string, error) {
+			deposit(ctx, 1)
+			return "", nil
+		}}.release().StartUnit(t, understudytest.Name("wallet"), understudytest.Beside(shop.Cluster))
+
+		deposit(wallet.Context(), 100)
+		put(t.Context(), shop.Dial("client"))
+		advance(t, shop, 0)
+		if got, _ := balances.Get(wallet.Context(), account); got.Value != 101 {
+			t.Errorf("the balance is %d, want 101", got.Value)
+		}
+	})
+}

@@ -31,6 +31,28 @@ import (
 	"github.com/understudy-rpc/understudy/understudytest"
 )
 
+func TestEveryRecipeIsRetriedUnchanged(t *testing.T) {
+	for name, calls := range map[string]func(*fixture){
+		"rate limit": func(f *fixture) {
+			for i := range 200 {
+				f.must(f.client.Withdraw(f.t.Context(), &pb.Payment{Account: "ada", Id: fmt.Sprint(i), Cents: 1}))
+			}
+		},
+		"newest value": func(f *fixture) {
+			for _, email := range []string{"a@example.com", "b@example.com", "c@example.com"} {
+				f.must(f.client.SetContact(f.t.Context(), &pb.Contact{Account: "ada", Email: email}))
+			}
+		},
+		"erasure": func(f *fixture) {
+			f.must(f.client.SetContact(f.t.Context(), &pb.Contact{Account: "ada", Email: "ada@example.com"}))
+			f.must(f.client.EraseContact(f.t.Context(), &pb.EraseContactRequest{Account: "ada"}))
+		},
+		"deadline": func(f *fixture) { f.must(f.client.PayBill(f.t.Context(), newBill("1", time.Hour))) },
+	} {
+		t.Run(name, func(t *testing.T) { checkRetries(t, calls) })
+	}
+}
+
 // The network stalls for one second in three, and then delivers the delayed requests together.
 func TestBacklogStaysWithinTheProvidersRate(t *testing.T) {
 	const payouts, allowed = 5000, 100

@@ -56,6 +56,8 @@ type Config struct {
 	// because that group may have made the calls with tickets that are lost too. It leaves the
 	// outbox and the idle sessions to a later primary.
 	Recovering bool
+	// OnDeadLetter is replay.Hooks.OnDeadLetter. It is nil outside unit tests.
+	OnDeadLetter func(target, method string, err error)
 }
 
 // A Sender makes the nested calls of one primary. It is safe for concurrent use.

@@ -36,7 +36,8 @@ func (m *Machine) Outbox() OutboxStatus {
 func (m *Machine) newSender(l *leader) *nested.Sender {
 	return m.caller.Lead(l.ctx, nested.Config{Log: callerLog{m}, Epoch: l.epoch, Last: m.Executed(),
 		Callees: &m.app.Callees, Logger: m.app.log, Clock: m.app.clock, Rows: m.rows,
-		NewSessions: m.app.sessionsPerEpoch, Recovering: l.recovering, Sign: m.app.sign})
+		NewSessions: m.app.sessionsPerEpoch, Recovering: l.recovering, Sign: m.app.sign,
+		OnDeadLetter: m.app.hooks.OnDeadLetter})
 }
 
 // sign implements nested.Config.Sign. It signs every call to the own service, whatever this
