@@ -84,8 +84,8 @@ var (
 		logging.PayloadSent)
 
 	// duplexEvents is for the positions where Understudy sends while it receives. There, StartCall
-	// causes a data race inside the logging interceptor: see
-	// findings/grpc-middleware-logs-stream-start-twice.sh.
+	// causes a data race in go-grpc-middleware 2.3.4, whose logging interceptor remembers without a
+	// lock that a send or a receive has logged the start.
 	duplexEvents = logging.WithLogOnEvents(logging.FinishCall, logging.PayloadReceived, logging.PayloadSent)
 
 	always       = selector.MatchFunc(func(context.Context, interceptors.CallMeta) bool { return true })

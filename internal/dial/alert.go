@@ -15,8 +15,8 @@ import (
 //
 // In TLS 1.3 the client's handshake ends before the server has checked the client's certificate.
 // gRPC then writes its preface while it waits for the server's. If the server has already closed
-// the connection, gRPC reports "broken pipe" and discards the alert, which names the cause. See
-// findings/grpc-go-broken-pipe-hides-tls-alert.sh.
+// the connection, grpc-go 1.85.0 reports "broken pipe" and discards the alert, which names the
+// cause.
 func ReportAlerts(creds credentials.TransportCredentials) credentials.TransportCredentials {
 	return alertCredentials{creds}
 }
