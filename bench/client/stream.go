@@ -4,12 +4,10 @@ import (
 	"context"
 	"errors"
 	"io"
-	"time"
 
 	"google.golang.org/grpc"
 
 	"github.com/understudy-rpc/understudy/bench/counter"
-	"github.com/understudy-rpc/understudy/bench/system"
 )
 
 // stream adapts a bidirectional stream to the unary client interface. Each call sends one message
@@ -58,38 +56,4 @@ func (l *load) openStreams(callers int) (err error) {
 		}
 	}
 	return err
-}
-
-// slowReadInterval is a slow reader's pause between messages.
-const slowReadInterval = time.Millisecond
-
-// setSlowReaders opens or cancels slowly read streams until the given number are open.
-func (l *load) setSlowReaders(streams int) error {
-	for len(l.slowReaders) > streams {
-		l.slowReaders[len(l.slowReaders)-1]()
-		l.slowReaders = l.slowReaders[:len(l.slowReaders)-1]
-	}
-	for len(l.slowReaders) < streams {
-		ctx, cancel := context.WithCancel(context.Background())
-		opened, err := l.streams[0].Repeat(ctx, &counter.AddRequest{Key: system.Key(0), Padding: l.padding})
-		if err == nil {
-			_, err = opened.Recv()
-		}
-		if err != nil {
-			cancel()
-			return err
-		}
-		ended := make(chan struct{})
-		go func() {
-			defer close(ended)
-			for err := error(nil); err == nil; _, err = opened.Recv() {
-				time.Sleep(slowReadInterval)
-			}
-		}()
-		l.slowReaders = append(l.slowReaders, func() {
-			cancel()
-			<-ended
-		})
-	}
-	return nil
 }

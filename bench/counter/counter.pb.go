@@ -149,10 +149,9 @@ const file_counter_counter_proto_rawDesc = "" +
 	"\x05value\x18\x01 \x01(\x03R\x05value\x12\x18\n" +
 	"\apadding\x18\x02 \x01(\fR\apadding2\\\n" +
 	"\aCounter\x12Q\n" +
-	"\x03Add\x12$.understudy.bench.counter.AddRequest\x1a\".understudy.bench.counter.AddReply\"\x002\xbc\x01\n" +
+	"\x03Add\x12$.understudy.bench.counter.AddRequest\x1a\".understudy.bench.counter.AddReply\"\x002d\n" +
 	"\aStreams\x12Y\n" +
-	"\aAddEach\x12$.understudy.bench.counter.AddRequest\x1a\".understudy.bench.counter.AddReply\"\x00(\x010\x01\x12V\n" +
-	"\x06Repeat\x12$.understudy.bench.counter.AddRequest\x1a\".understudy.bench.counter.AddReply\"\x000\x01B4Z2github.com/understudy-rpc/understudy/bench/counterb\x06proto3"
+	"\aAddEach\x12$.understudy.bench.counter.AddRequest\x1a\".understudy.bench.counter.AddReply\"\x00(\x010\x01B4Z2github.com/understudy-rpc/understudy/bench/counterb\x06proto3"
 
 var (
 	file_counter_counter_proto_rawDescOnce sync.Once
@@ -174,12 +173,10 @@ var file_counter_counter_proto_goTypes = []any{
 var file_counter_counter_proto_depIdxs = []int32{
 	0, // 0: understudy.bench.counter.Counter.Add:input_type -> understudy.bench.counter.AddRequest
 	0, // 1: understudy.bench.counter.Streams.AddEach:input_type -> understudy.bench.counter.AddRequest
-	0, // 2: understudy.bench.counter.Streams.Repeat:input_type -> understudy.bench.counter.AddRequest
-	1, // 3: understudy.bench.counter.Counter.Add:output_type -> understudy.bench.counter.AddReply
-	1, // 4: understudy.bench.counter.Streams.AddEach:output_type -> understudy.bench.counter.AddReply
-	1, // 5: understudy.bench.counter.Streams.Repeat:output_type -> understudy.bench.counter.AddReply
-	3, // [3:6] is the sub-list for method output_type
-	0, // [0:3] is the sub-list for method input_type
+	1, // 2: understudy.bench.counter.Counter.Add:output_type -> understudy.bench.counter.AddReply
+	1, // 3: understudy.bench.counter.Streams.AddEach:output_type -> understudy.bench.counter.AddReply
+	2, // [2:4] is the sub-list for method output_type
+	0, // [0:2] is the sub-list for method input_type
 	0, // [0:0] is the sub-list for extension type_name
 	0, // [0:0] is the sub-list for extension extendee
 	0, // [0:0] is the sub-list for field type_name

@@ -128,7 +128,6 @@ var Counter_ServiceDesc = grpc.ServiceDesc{
 
 const (
 	Streams_AddEach_FullMethodName = "/understudy.bench.counter.Streams/AddEach"
-	Streams_Repeat_FullMethodName  = "/understudy.bench.counter.Streams/Repeat"
 )
 
 // StreamsClient is the client API for Streams service.
@@ -140,8 +139,6 @@ const (
 type StreamsClient interface {
 	// AddEach applies Add to each message and echoes its padding.
 	AddEach(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[AddRequest, AddReply], error)
-	// Repeat sends the key's value and the request's padding until the call is canceled.
-	Repeat(ctx context.Context, in *AddRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[AddReply], error)
 }
 
 type streamsClient struct {
@@ -165,25 +162,6 @@ func (c *streamsClient) AddEach(ctx context.Context, opts ...grpc.CallOption) (g
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Streams_AddEachClient = grpc.BidiStreamingClient[AddRequest, AddReply]
 
-func (c *streamsClient) Repeat(ctx context.Context, in *AddRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[AddReply], error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	stream, err := c.cc.NewStream(ctx, &Streams_ServiceDesc.Streams[1], Streams_Repeat_FullMethodName, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	x := &grpc.GenericClientStream[AddRequest, AddReply]{ClientStream: stream}
-	if err := x.ClientStream.SendMsg(in); err != nil {
-		return nil, err
-	}
-	if err := x.ClientStream.CloseSend(); err != nil {
-		return nil, err
-	}
-	return x, nil
-}
-
-// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
-type Streams_RepeatClient = grpc.ServerStreamingClient[AddReply]
-
 // StreamsServer is the server API for Streams service.
 // All implementations must embed UnimplementedStreamsServer
 // for forward compatibility.
@@ -193,8 +171,6 @@ type Streams_RepeatClient = grpc.ServerStreamingClient[AddReply]
 type StreamsServer interface {
 	// AddEach applies Add to each message and echoes its padding.
 	AddEach(grpc.BidiStreamingServer[AddRequest, AddReply]) error
-	// Repeat sends the key's value and the request's padding until the call is canceled.
-	Repeat(*AddRequest, grpc.ServerStreamingServer[AddReply]) error
 	mustEmbedUnimplementedStreamsServer()
 }
 
@@ -207,9 +183,6 @@ type UnimplementedStreamsServer struct{}
 
 func (UnimplementedStreamsServer) AddEach(grpc.BidiStreamingServer[AddRequest, AddReply]) error {
 	return status.Error(codes.Unimplemented, "method AddEach not implemented")
-}
-func (UnimplementedStreamsServer) Repeat(*AddRequest, grpc.ServerStreamingServer[AddReply]) error {
-	return status.Error(codes.Unimplemented, "method Repeat not implemented")
 }
 func (UnimplementedStreamsServer) mustEmbedUnimplementedStreamsServer() {}
 func (UnimplementedStreamsServer) testEmbeddedByValue()                 {}
@@ -239,17 +212,6 @@ func _Streams_AddEach_Handler(srv interface{}, stream grpc.ServerStream) error {
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Streams_AddEachServer = grpc.BidiStreamingServer[AddRequest, AddReply]
 
-func _Streams_Repeat_Handler(srv interface{}, stream grpc.ServerStream) error {
-	m := new(AddRequest)
-	if err := stream.RecvMsg(m); err != nil {
-		return err
-	}
-	return srv.(StreamsServer).Repeat(m, &grpc.GenericServerStream[AddRequest, AddReply]{ServerStream: stream})
-}
-
-// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
-type Streams_RepeatServer = grpc.ServerStreamingServer[AddReply]
-
 // Streams_ServiceDesc is the grpc.ServiceDesc for Streams service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -263,11 +225,6 @@ var Streams_ServiceDesc = grpc.ServiceDesc{
 			Handler:       _Streams_AddEach_Handler,
 			ServerStreams: true,
 			ClientStreams: true,
-		},
-		{
-			StreamName:    "Repeat",
-			Handler:       _Streams_Repeat_Handler,
-			ServerStreams: true,
 		},
 	},
 	Metadata: "counter/counter.proto",

@@ -20,14 +20,6 @@ type Plan struct {
 	ProfileFor time.Duration `json:"-"`
 }
 
-// ShortPlan returns a plan of at most 90 s. The caller adds the systems and the callers.
-func ShortPlan() Plan {
-	return Plan{
-		Config: fleet.DefaultConfig(),
-		Rounds: 7, Bound: 90 * time.Second, Window: 250 * time.Millisecond, WarmUp: 50 * time.Millisecond,
-	}
-}
-
 // DelayText describes the network delay for a report heading, or returns "" if there is none.
 func (cfg Plan) DelayText() string {
 	if cfg.Delay == 0 {
