@@ -1,9 +1,6 @@
 // Package fleetnode implements the processes of the fleet benchmark: replicas of a service with
 // leases under server.Main, and a process with many quiet clients. A worker is a client that has a
 // subscription and renews a lease. An idle client has only a session.
-//
-// The benchmark copies this directory into the base revision and builds it there too, so it may use
-// only what both revisions have.
 package fleetnode
 
 import (

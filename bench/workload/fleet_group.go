@@ -26,11 +26,10 @@ const (
 
 type fleetNode = process.Child[fleetnode.Command, fleetnode.Report]
 
-// A fleetGroup is the replicas of one revision in the fleet benchmark, and their clients.
+// A fleetGroup is the replicas of the fleet benchmark, and their clients.
 type fleetGroup struct {
 	system.Target // Servers has the replicas' client addresses
 
-	program  string
 	peers    []string
 	replicas [fleetReplicas]*fleetNode
 	started  []*process.Process // every process so far, including those that have exited
@@ -39,8 +38,8 @@ type fleetGroup struct {
 
 // startFleetGroup forms a new group, and issues certificates for the given number of clients. The
 // caller must call stop even if it returns an error.
-func startFleetGroup(ctx context.Context, etcd, program string, clients int) (g *fleetGroup, err error) {
-	g = &fleetGroup{Target: system.Target{Etcd: etcd}, program: program}
+func startFleetGroup(ctx context.Context, etcd string, clients int) (g *fleetGroup, err error) {
+	g = &fleetGroup{Target: system.Target{Etcd: etcd}}
 	if g.Dir, err = os.MkdirTemp("", "bench-fleet-"); err != nil {
 		return g, err
 	}
@@ -81,7 +80,7 @@ func (g *fleetGroup) stop() {
 
 func (g *fleetGroup) startNode(name string, args ...string) (*fleetNode, error) {
 	common := []string{fleetnode.Name, "-group", g.Group, "-dir", g.Dir}
-	spec := process.Spec{Name: name, Program: g.program, Args: slices.Concat(common, args)}
+	spec := process.Spec{Name: name, Args: slices.Concat(common, args)}
 	p, err := process.StartChild[fleetnode.Command](spec, func(fleetnode.Report) {})
 	if err != nil {
 		return nil, err

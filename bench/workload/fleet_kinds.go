@@ -14,7 +14,6 @@ import (
 // A workerKind is a way in which the workers reach the group.
 type workerKind struct {
 	name     string
-	revision int // of the workers and the replicas
 	isStock  bool
 	usesEtcd bool // instead of seeds
 
@@ -22,17 +21,12 @@ type workerKind struct {
 }
 
 var (
-	stockWorkers    = workerKind{name: "stock", revision: atTree, isStock: true}
-	baseSeedWorkers = workerKind{name: "before_seeds", revision: atBase}
-	seedWorkers     = workerKind{name: "seeds", revision: atTree}
-	baseEtcdWorkers = workerKind{name: "before_etcd", revision: atBase, usesEtcd: true}
-	etcdWorkers     = workerKind{name: "etcd", revision: atTree, usesEtcd: true}
-	hiddenWorkers   = workerKind{name: "hidden", revision: atTree, hidesSocket: true}
+	stockWorkers  = workerKind{name: "stock", isStock: true}
+	seedWorkers   = workerKind{name: "seeds"}
+	etcdWorkers   = workerKind{name: "etcd", usesEtcd: true}
+	hiddenWorkers = workerKind{name: "hidden", hidesSocket: true}
 
-	workerKinds = []workerKind{stockWorkers, baseSeedWorkers, seedWorkers, hiddenWorkers, baseEtcdWorkers, etcdWorkers}
-
-	// baseKinds maps the library clients of the working tree to those of the base revision.
-	baseKinds = map[workerKind]workerKind{seedWorkers: baseSeedWorkers, etcdWorkers: baseEtcdWorkers}
+	workerKinds = []workerKind{stockWorkers, seedWorkers, hiddenWorkers, etcdWorkers}
 )
 
 func kindNames() (names []string) {

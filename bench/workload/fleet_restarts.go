@@ -71,9 +71,7 @@ func (b *fleetBench) printRestarts(prefix string, kind workerKind, all map[worke
 	printRuns(b.out, prefix+"ended_subscriptions", results, ended)
 	printRuns(b.out, prefix+"handshakes_per_client", results, handshakes)
 
-	if base, ok := baseKinds[kind]; ok {
-		printRatio(b.out, prefix+"failed_x_before", results, all[base], failed)
-		printRatio(b.out, prefix+"slowest_x_before", results, all[base], slowest)
+	if !kind.isStock {
 		printRatio(b.out, prefix+"slowest_x_stock", results, all[stockWorkers], slowest)
 	}
 }

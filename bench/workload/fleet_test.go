@@ -3,7 +3,6 @@ package workload
 import (
 	"context"
 	"errors"
-	"os"
 	"runtime"
 	"strings"
 	"testing"
@@ -13,14 +12,14 @@ import (
 	"github.com/understudy-rpc/understudy/internal/testutil/process"
 )
 
-// newSmallFleetBench returns a benchmark with ten clients, and with this program as both revisions.
+// newSmallFleetBench returns a benchmark with ten clients.
 func newSmallFleetBench(t *testing.T, out *strings.Builder) *fleetBench {
 	t.Helper()
 	if testing.Short() || runtime.GOOS != "linux" {
 		t.Skip("starts etcd and many processes, and reads /proc")
 	}
 
-	b := &fleetBench{programs: [2]string{os.Args[0], os.Args[0]}, out: out, progress: t.Output()}
+	b := &fleetBench{out: out, progress: t.Output()}
 	small := "-workers 10 -idle 10 -rows 1000 -runs 1 -handovers 1 -window 100ms -term 3s -outage 1s"
 	if err := b.parse(strings.Fields(small)); err != nil {
 		t.Fatal(err)
@@ -36,10 +35,10 @@ func TestFleet(t *testing.T) {
 
 	all := parseFigures(out.String())
 	for _, name := range []string{
-		"fleet_lost_leases", "fleet_return_x_stock", "before_fleet_return_x_stock", "stock_fleet_outage_cpu_percent",
+		"fleet_lost_leases", "fleet_return_x_stock", "stock_fleet_outage_cpu_percent",
 		"fleet_resume_x_stock", "fleet_backup_kib_per_client", "seeds_kill_failed_calls", "etcd_roll_slowest_ms",
-		"idle_handover_x_before", "before_idle_first_write_ms", "idle_first_read_ms", "idle_primary_cpu_percent",
-		"fleet_return_x_before", "seeds_kill_failed_x_before", "seeds_kill_slowest_x_before", "stock_roll_lost_leases",
+		"idle_handover_pause_ms", "idle_first_write_ms", "idle_first_read_ms", "idle_primary_cpu_percent",
+		"seeds_kill_slowest_x_stock", "stock_roll_lost_leases",
 		"hidden_kill_failed_calls", "hidden_roll_lost_leases", "hidden_fleet_lost_leases",
 	} {
 		all.get(name)

@@ -1,7 +1,6 @@
 package workload
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"flag"
@@ -25,11 +24,7 @@ type pauseBench struct {
 	runs, slowRuns int
 	mib, sessions  int
 
-	kills    int       // per revision, in each comparison with base
-	base     string    // a commit
-	dir      string    // holds the programs
-	programs [2]string // see buildRevisions
-
+	dir           string // holds the programs of the part clients
 	etcd          string
 	out, progress io.Writer
 }
@@ -67,10 +62,9 @@ func (b *pauseBench) parts() []benchPart {
 		part("handover", pauseSeries{writeTrial("handover", fewSessions, handOver), b.runs, 0}),
 		part("rows",
 			rows("rows", false, killPrimary), rows("rows_both", false, killBoth), rows("huge_rows", true, killBoth)),
-		b.crashPart("crash-kill", "rows", writeTrial("rows", fewSessions, killPrimary)),
-		b.crashPart("crash-stock", "rows_stock", stockTrial("rows_stock")),
-		b.crashPart("crash-panic", "rows_panic", writeTrial("rows_panic", fewSessions, panicPrimary)),
-		b.crashPart("crash-both", "rows_both", writeTrial("rows_both", fewSessions, killBoth)),
+		part("crash",
+			rows("rows_panic", false, panicPrimary),
+			pauseSeries{withRows("rows_stock", b.mib, false, stockTrial("rows_stock")), b.slowRuns, 0}),
 		part("sessions", pauseSeries{writeTrial("sessions", b.sessions, killPrimary), b.slowRuns, 0}),
 		part("frozen", pauseSeries{frozenClientTrial, b.slowRuns, 0}),
 		part("reads", pauseSeries{readsTrial, 1, 0}),
@@ -87,15 +81,13 @@ func Pause(args []string, out, errOut io.Writer) error {
 	err := cli.Parse("pause", args, errOut, func(f *flag.FlagSet) {
 		onlyVar(f, &only, b.parts())
 		f.IntVar(&b.runs, "runs", 16, "number of trials per figure in the parts kill, hang, raft and handover")
-		f.IntVar(&b.slowRuns, "slow-runs", stats.MinSamples, "the same in the parts rows, sessions, frozen and clients")
-		f.IntVar(&b.mib, "mib", 1024, "size of the rows in the parts rows and crash-*, in MiB")
-		f.IntVar(&b.kills, "kills", 7, "number of trials per revision in the parts crash-*")
-		f.StringVar(&b.base, "base", cmp.Or(os.Getenv("BASE"), beforeHolder), baseUsage)
+		f.IntVar(&b.slowRuns, "slow-runs", stats.MinSamples, "the same in the other parts with real faults")
+		f.IntVar(&b.mib, "mib", 1024, "size of the rows in the parts rows and crash, in MiB")
 		f.IntVar(&b.sessions, "sessions", manySessions, "number of sessions in the part sessions")
 	}, func() (err error) {
 		parts, err = selectParts(only, b.parts())
 		return errors.Join(err,
-			cli.ErrorIf(min(b.runs, b.slowRuns, b.kills, b.mib, b.sessions) < 1, "every number must be positive"))
+			cli.ErrorIf(min(b.runs, b.slowRuns, b.mib, b.sessions) < 1, "every number must be positive"))
 	})
 	if err != nil {
 		return err
@@ -119,7 +111,7 @@ func Pause(args []string, out, errOut io.Writer) error {
 func (b *pauseBench) measure(ctx context.Context, s pauseSeries) error {
 	samples := map[string][]float64{}
 	for run := range s.runs {
-		values, err := b.runTrial(ctx, "", s.trial, s.failureTimeout)
+		values, err := b.runTrial(ctx, s.trial, s.failureTimeout)
 		if err != nil {
 			return err
 		}
@@ -135,14 +127,14 @@ func (b *pauseBench) measure(ctx context.Context, s pauseSeries) error {
 	return nil
 }
 
-// runTrial runs a trial with a new group. An empty program means this one.
+// runTrial runs a trial with a new group.
 func (b *pauseBench) runTrial(
-	ctx context.Context, program string, trial pauseTrial, failureTimeout time.Duration,
+	ctx context.Context, trial pauseTrial, failureTimeout time.Duration,
 ) (map[string]float64, error) {
 	ctx, cancel := context.WithTimeout(ctx, pauseTrialTimeout)
 	defer cancel()
 
-	g, err := startPauseFleet(ctx, program, b.etcd, failureTimeout)
+	g, err := startPauseFleet(ctx, b.etcd, failureTimeout)
 	defer g.stop()
 	if err != nil {
 		return nil, err

@@ -22,7 +22,6 @@ type pauseNode = process.Child[pausenode.Command, pausenode.Report]
 
 // A pauseFleet is the processes of one trial of the pause benchmark.
 type pauseFleet struct {
-	program string // of all processes; empty for this one
 	target  system.Target
 	addrs   map[*pauseNode]string // the replicas' client ports
 	all     []*pauseNode          // the replicas, and then the clients
@@ -33,9 +32,9 @@ type pauseFleet struct {
 // startPauseFleet forms a new group. A failureTimeout of 0 means the default. The caller must call
 // stop even if it returns an error.
 func startPauseFleet(
-	ctx context.Context, program, etcd string, failureTimeout time.Duration,
+	ctx context.Context, etcd string, failureTimeout time.Duration,
 ) (g *pauseFleet, err error) {
-	g = &pauseFleet{program: program, target: system.Target{Etcd: etcd}, addrs: map[*pauseNode]string{}}
+	g = &pauseFleet{target: system.Target{Etcd: etcd}, addrs: map[*pauseNode]string{}}
 	if g.target.Dir, err = os.MkdirTemp("", "bench-pause-"); err != nil {
 		return g, err
 	}
@@ -66,7 +65,7 @@ func startPauseFleet(
 func (g *pauseFleet) startNode(name, tlsDir string, args ...string) (*pauseNode, error) {
 	common := []string{pausenode.Name, "-etcd", g.target.Etcd, "-group", g.target.Group, "-name", name,
 		"-tls", filepath.Join(g.target.Dir, tlsDir)}
-	spec := process.Spec{Name: name, Program: g.program, Args: slices.Concat(common, args)}
+	spec := process.Spec{Name: name, Args: slices.Concat(common, args)}
 	p, err := process.StartChild[pausenode.Command](spec, func(pausenode.Report) {})
 	if err == nil {
 		g.all = append(g.all, p)

@@ -10,12 +10,12 @@ func TestPause(t *testing.T) {
 		t.Skip("reads /proc")
 	}
 	t.Chdir("..") // the benchmark runs ./pause
-	all := runBriefly(t, Pause, "-runs 1 -slow-runs 1 -kills 1 -base HEAD -mib 8 -sessions 20")
+	all := runBriefly(t, Pause, "-runs 1 -slow-runs 1 -mib 8 -sessions 20")
 	checkSections(t, "pause", all)
 
 	for _, name := range []string{
 		"silent_client_pause_ms", "frozen_client_pause_ms", "below_floor_read_p99_ms", "hung_backup_read_slowest_ms",
-		"rows_pause_x_before", "rows_stock_pause_x_before", "rows_panic_pause_x_before", "rows_both_pause_x_before",
+		"rows_stock_pause_ms", "rows_panic_pause_ms",
 		"node_hang_x_round_robin", "python_hang_x_round_robin", "node_kill_extra_ms", "python_restart_extra_ms",
 	} {
 		all.get(name)
