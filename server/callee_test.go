@@ -14,11 +14,11 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/internal/testutil/testcert"
 	"github.com/understudy-rpc/understudy/journal/archive"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/server"
 	"github.com/understudy-rpc/understudy/server/client"
-	"github.com/understudy-rpc/understudy/server/internal/certs/certstest"
 	"github.com/understudy-rpc/understudy/transport"
 )
 
@@ -128,7 +128,7 @@ func TestCalleeThatCanNeverWorkIsRefused(t *testing.T) {
 	invalid := server.NewCallee("ledger", client.WithTransportOptions(transport.WithDefaultTimeout(-1)))
 	wantMentions(t, fmt.Sprint(run(invalid)), "invalid configuration", "WithDefaultTimeout")
 
-	clients := certstest.NewCA(t)
+	clients := testcert.NewCA(t)
 	c.ClientCA = filepath.Join(t.TempDir(), "clients.crt")
 	check(t, os.WriteFile(c.ClientCA, clients.PEM, 0o600))
 	for _, c.AnonymousClients = range []bool{false, true} {
@@ -160,7 +160,7 @@ func TestCalleeLogsThatItsCertificateIsRejected(t *testing.T) {
 	d := newDeployment(t)
 	called := d.config("a")
 	called.ClientCA = filepath.Join(t.TempDir(), "clients.crt")
-	check(t, os.WriteFile(called.ClientCA, certstest.NewCA(t).PEM, 0o600))
+	check(t, os.WriteFile(called.ClientCA, testcert.NewCA(t).PEM, 0o600))
 	d.create("counter")
 	d.start(called)
 

@@ -12,9 +12,9 @@ import (
 
 	"google.golang.org/grpc"
 
+	"github.com/understudy-rpc/understudy/internal/testutil/testcert"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/server"
-	"github.com/understudy-rpc/understudy/server/internal/certs/certstest"
 )
 
 func TestReplicaKeepsItsCertificateAfterAnUnusableRenewal(t *testing.T) {
@@ -31,7 +31,7 @@ func TestReplicaKeepsItsCertificateAfterAnUnusableRenewal(t *testing.T) {
 	wantTotal(t, d.dialStock(c.Listen, d.ca.Issue(t.TempDir(), "none", "app")), 1)
 
 	// The refused renewal does not delay a change of the clients' CA.
-	clients := certstest.NewCA(t)
+	clients := testcert.NewCA(t)
 	app := clients.Issue(t.TempDir(), "none", "app")
 	check(t, os.WriteFile(filepath.Join(app, "ca.crt"), d.ca.PEM, 0o600))
 	check(t, os.WriteFile(c.ClientCA, clients.PEM, 0o600))
@@ -57,14 +57,14 @@ func TestNestedCallsKeepTheCertificateThatThePortsKeep(t *testing.T) {
 	defer conn.Close()
 
 	// A client would adopt this certificate, because its ca.crt need not have issued it.
-	certstest.NewCA(t).Issue(c.TLS, "replica", "counter")
+	testcert.NewCA(t).Issue(c.TLS, "replica", "counter")
 	check(t, os.WriteFile(filepath.Join(c.TLS, "ca.crt"), d.ca.PEM, 0o600))
 	wantTotal(t, conn, 1)
 }
 
 func TestStatusReportsUnusableFiles(t *testing.T) {
 	t.Parallel()
-	ca := certstest.NewCA(t)
+	ca := testcert.NewCA(t)
 	serverOnly := x509.Certificate{ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth}}
 	for want, change := range map[string]func(server.Config) error{
 		"incompatible key usage": func(c server.Config) error {
@@ -73,7 +73,7 @@ func TestStatusReportsUnusableFiles(t *testing.T) {
 		},
 		"contains no PEM certificate": func(c server.Config) error { return os.WriteFile(c.ClientCA, nil, 0o600) },
 		"would reject its own certificate": func(c server.Config) error {
-			return os.WriteFile(c.ClientCA, certstest.NewCA(t).PEM, 0o600)
+			return os.WriteFile(c.ClientCA, testcert.NewCA(t).PEM, 0o600)
 		},
 	} {
 		d := newDeployment(t)

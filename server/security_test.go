@@ -7,13 +7,13 @@ import (
 	"testing"
 	"time"
 
+	"github.com/understudy-rpc/understudy/internal/testutil/testcert"
 	"github.com/understudy-rpc/understudy/server/client"
-	"github.com/understudy-rpc/understudy/server/internal/certs/certstest"
 	"github.com/understudy-rpc/understudy/server/internal/settings"
 )
 
 func TestPeerCredentialsReportARefusedRenewalForEtcd(t *testing.T) {
-	ca := certstest.NewCA(t)
+	ca := testcert.NewCA(t)
 	c := Config{Service: "counter", Config: client.Config{
 		TLS: ca.Issue(t.TempDir(), "replica", "counter"), Etcd: "e:2379", EtcdTLS: ca.Issue(t.TempDir(), "none", "app"),
 	}}

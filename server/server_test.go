@@ -26,12 +26,12 @@ import (
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/election/memory"
 	"github.com/understudy-rpc/understudy/internal/testutil/process"
+	"github.com/understudy-rpc/understudy/internal/testutil/testcert"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/server"
 	"github.com/understudy-rpc/understudy/server/client"
 	"github.com/understudy-rpc/understudy/server/internal/certs"
-	"github.com/understudy-rpc/understudy/server/internal/certs/certstest"
 )
 
 const runMain = "SERVER_TEST_RUN_MAIN" // makes the test binary run server.Main
@@ -85,13 +85,13 @@ func get(addr, path string, code int, want string) error {
 // A deployment runs replicas with a production configuration in this process.
 type deployment struct {
 	t        *testing.T
-	ca       *certstest.CA
+	ca       *testcert.CA
 	store    *memory.Store
 	register func(grpc.ServiceRegistrar)
 }
 
 func newDeployment(t *testing.T) *deployment {
-	return &deployment{t, certstest.NewCA(t), memory.NewStore(), register}
+	return &deployment{t, testcert.NewCA(t), memory.NewStore(), register}
 }
 
 func (d *deployment) config(name string) server.Config {
@@ -210,7 +210,7 @@ func TestOneConfigurationServesFromCreationToRestart(t *testing.T) {
 func TestPortsRequireTheRightCertificate(t *testing.T) {
 	t.Parallel()
 	d := newDeployment(t)
-	clients := certstest.NewCA(t)
+	clients := testcert.NewCA(t)
 	closed := d.config("a")
 	open := d.config("b")
 	closed.Shard, open.Shard, open.AnonymousClients = "s1", "s1", true
@@ -281,10 +281,10 @@ func TestObserverCertificateCannotCallTheService(t *testing.T) {
 }
 
 func TestUnsafeConfigurationsAreRefused(t *testing.T) {
-	ca := certstest.NewCA(t)
+	ca := testcert.NewCA(t)
 	valid := ca.Issue(t.TempDir(), "replica", "counter")
 	foreign := ca.Issue(t.TempDir(), "replica", "counter")
-	check(t, os.WriteFile(filepath.Join(foreign, "ca.crt"), certstest.NewCA(t).PEM, 0o600))
+	check(t, os.WriteFile(filepath.Join(foreign, "ca.crt"), testcert.NewCA(t).PEM, 0o600))
 	journal := filepath.Join(t.TempDir(), "journal")
 	production := fmt.Sprintf("-etcd e:2379 -etcd-tls %s -tls %[1]s -journal %s -advertise a ", valid, journal)
 	for args, remedy := range map[string]string{

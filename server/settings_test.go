@@ -16,10 +16,10 @@ import (
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/internal/testutil/testcert"
 	"github.com/understudy-rpc/understudy/internal/testutil/typed"
 	"github.com/understudy-rpc/understudy/journal/archive"
 	"github.com/understudy-rpc/understudy/replica"
-	"github.com/understudy-rpc/understudy/server/internal/certs/certstest"
 	"github.com/understudy-rpc/understudy/server/internal/settings"
 )
 
@@ -281,7 +281,7 @@ type fileRow struct {
 
 // fileRows returns a row for each file, and the other files of their directory.
 func fileRows(t *testing.T) (_ []fileRow, others map[string]string) {
-	issued := certstest.NewCA(t).Issue(t.TempDir(), "replica", "shop")
+	issued := testcert.NewCA(t).Issue(t.TempDir(), "replica", "shop")
 	others = map[string]string{}
 	for _, file := range []string{"ca.crt", "tls.crt", "tls.key"} {
 		content, err := os.ReadFile(filepath.Join(issued, file))
@@ -344,7 +344,7 @@ func writeFiles(t *testing.T, dir string, files map[string]string) {
 func TestEveryFileIsReadAsPeopleSaveIt(t *testing.T) {
 	t.Parallel()
 	rows, others := fileRows(t)
-	otherCA := string(certstest.NewCA(t).PEM)
+	otherCA := string(testcert.NewCA(t).PEM)
 	for _, row := range rows {
 		dir := t.TempDir()
 		writeFiles(t, dir, others)

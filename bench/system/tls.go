@@ -18,7 +18,8 @@ import (
 )
 
 // newCertificate returns a self-signed certificate. All processes derive the same one from a fixed
-// key, which is acceptable only on loopback.
+// key, which is acceptable only on loopback. Package testcert cannot serve, because the benchmark
+// revisions may build this package with a library that lacks it.
 func newCertificate(unit, dnsName string) tls.Certificate {
 	key := ed25519.NewKeyFromSeed(make([]byte, ed25519.SeedSize))
 	template := &x509.Certificate{

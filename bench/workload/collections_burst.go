@@ -2,16 +2,12 @@ package workload
 
 import (
 	"context"
-	"crypto/ecdsa"
-	"crypto/elliptic"
-	"crypto/rand"
 	"crypto/tls"
 	"crypto/x509"
 	"encoding/hex"
 	"errors"
 	"fmt"
 	"io"
-	"net"
 	"net/http"
 	"net/http/httptest"
 	"os"
@@ -22,6 +18,7 @@ import (
 	"github.com/understudy-rpc/understudy/bench/internal/stats"
 	"github.com/understudy-rpc/understudy/bench/jobs"
 	"github.com/understudy-rpc/understudy/internal/testutil/process"
+	"github.com/understudy-rpc/understudy/internal/testutil/testcert"
 )
 
 const burstRounds = 3
@@ -29,26 +26,17 @@ const burstRounds = 3
 // JobProvider answers HTTPS requests after providerTime, until stdin is closed. It first prints its
 // URL, and its certificate in hexadecimal.
 func JobProvider(_ []string, out, _ io.Writer) error {
-	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
-	if err != nil {
-		return err
-	}
-	template := &x509.Certificate{NotAfter: time.Now().Add(time.Hour), IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)}}
-	certificate, err := x509.CreateCertificate(rand.Reader, template, template, key.Public(), key)
-	if err != nil {
-		return err
-	}
-
+	cert := testcert.SelfSigned(testcert.Template("none", "127.0.0.1"))
 	provider := httptest.NewUnstartedServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
 		_, _ = io.Copy(io.Discard, r.Body) // a replica that has gone needs no answer
 		time.Sleep(providerTime)
 	}))
-	provider.TLS = &tls.Config{Certificates: []tls.Certificate{{Certificate: [][]byte{certificate}, PrivateKey: key}}}
+	provider.TLS = &tls.Config{Certificates: []tls.Certificate{cert.TLS}}
 	provider.StartTLS()
 	defer provider.Close()
 
-	fmt.Fprintf(out, "%s %x\n", provider.URL, certificate)
-	_, err = io.Copy(io.Discard, os.Stdin)
+	fmt.Fprintf(out, "%s %x\n", provider.URL, cert.TLS.Leaf.Raw)
+	_, err := io.Copy(io.Discard, os.Stdin)
 	return err
 }
 

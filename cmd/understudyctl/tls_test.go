@@ -4,19 +4,13 @@ package main
 
 import (
 	"context"
-	"crypto/ed25519"
-	"crypto/rand"
 	"crypto/tls"
-	"crypto/x509"
-	"crypto/x509/pkix"
-	"encoding/pem"
 	"log/slog"
 	"net"
 	"os"
 	"path/filepath"
 	"strings"
 	"testing"
-	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -29,26 +23,15 @@ import (
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/interceptor"
+	"github.com/understudy-rpc/understudy/internal/testutil/testcert"
 	"github.com/understudy-rpc/understudy/replica"
 )
 
 // selfSigned returns a configuration for mutual TLS in which all sides use one replica certificate,
 // and the directory with its files.
 func selfSigned(t *testing.T) (_ *tls.Config, dir string) {
-	public, private, _ := ed25519.GenerateKey(nil)
-	template := &x509.Certificate{NotAfter: time.Now().Add(time.Hour), DNSNames: []string{"shop"},
-		Subject:     pkix.Name{OrganizationalUnit: []string{"understudy-replica"}},
-		IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)}}
-	der, err := x509.CreateCertificate(rand.Reader, template, template, public, private)
-	must(t, err)
-	privateDER, err := x509.MarshalPKCS8PrivateKey(private)
-	must(t, err)
-	cert := pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der})
-	key := pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: privateDER})
 	dir = t.TempDir()
-	for name, content := range map[string][]byte{"ca.crt": cert, "tls.crt": cert, "tls.key": key} {
-		must(t, os.WriteFile(filepath.Join(dir, name), content, 0o600))
-	}
+	must(t, testcert.SelfSigned(testcert.Template("replica", "shop", "127.0.0.1")).WriteDir(dir))
 	config, err := loadTLS(dir)
 	must(t, err)
 	config.ClientAuth = tls.RequireAndVerifyClientCert

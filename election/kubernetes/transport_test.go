@@ -1,40 +1,31 @@
 package kubernetes
 
 import (
-	"crypto/ed25519"
-	"crypto/rand"
 	"crypto/tls"
-	"crypto/x509"
-	"encoding/pem"
 	"fmt"
-	"net"
 	"net/http"
 	"net/http/httptest"
 	"os"
 	"path/filepath"
 	"sync/atomic"
 	"testing"
-	"time"
 
 	"k8s.io/client-go/rest"
+
+	"github.com/understudy-rpc/understudy/internal/testutil/testcert"
 )
 
 // selfSigned returns a certificate for the loopback address that is its own CA, and its PEM form.
-func selfSigned(e *env) (*tls.Config, []byte) {
-	public, private, err := ed25519.GenerateKey(rand.Reader)
-	e.check(err)
-	template := &x509.Certificate{IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)}, NotAfter: time.Now().Add(time.Hour)}
-	der, err := x509.CreateCertificate(rand.Reader, template, template, public, private)
-	e.check(err)
-	return &tls.Config{Certificates: []tls.Certificate{{Certificate: [][]byte{der}, PrivateKey: private}}},
-		pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der})
+func selfSigned() (*tls.Config, []byte) {
+	cert := testcert.SelfSigned(testcert.Template("none", "127.0.0.1"))
+	return &tls.Config{Certificates: []tls.Certificate{cert.TLS}}, cert.PEM
 }
 
 func TestRotatedCAIsUsed(t *testing.T) {
 	t.Parallel()
 	e := newFakeEnv(t)
-	oldServer, oldCA := selfSigned(e)
-	newServer, newCA := selfSigned(e)
+	oldServer, oldCA := selfSigned()
+	newServer, newCA := selfSigned()
 
 	var current atomic.Pointer[tls.Config]
 	api := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {

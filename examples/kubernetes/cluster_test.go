@@ -4,13 +4,7 @@ package main
 
 import (
 	"context"
-	"crypto/ecdsa"
-	"crypto/elliptic"
-	"crypto/rand"
-	"crypto/x509"
-	"crypto/x509/pkix"
 	"encoding/json"
-	"encoding/pem"
 	"fmt"
 	"log"
 	mathrand "math/rand/v2"
@@ -27,6 +21,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/internal/testutil/apiserver"
 	"github.com/understudy-rpc/understudy/internal/testutil/process"
+	"github.com/understudy-rpc/understudy/internal/testutil/testcert"
 )
 
 const (
@@ -105,30 +100,9 @@ func (c *cluster) secretDir(name string) string { return filepath.Join(c.dir, "s
 // writeCertificate issues the certificates of the replicas' and the operator's Secrets. The former
 // is also the CA, and lists no pod's name or address.
 func (c *cluster) writeCertificate() {
-	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
-	c.check(err)
-	der, err := x509.MarshalPKCS8PrivateKey(key)
-	c.check(err)
-	template := func(unit string) *x509.Certificate {
-		return &x509.Certificate{Subject: pkix.Name{OrganizationalUnit: []string{unit}},
-			NotBefore: time.Now().Add(-time.Minute), NotAfter: time.Now().Add(time.Hour)}
-	}
-	ca := template("understudy-replica")
-	ca.DNSNames = []string{service}
-	ca.IsCA = true
-	ca.BasicConstraintsValid = true
-	caCert, err := x509.CreateCertificate(rand.Reader, ca, ca, key.Public(), key)
-	c.check(err)
-	operatorCert, err := x509.CreateCertificate(rand.Reader, template("understudy-operator"), ca, key.Public(), key)
-	c.check(err)
-	for secret, cert := range map[string][]byte{service + "-tls": caCert, service + "-operator-tls": operatorCert} {
-		dir := c.secretDir(secret)
-		c.check(os.MkdirAll(dir, 0o700))
-		for name, block := range map[string]*pem.Block{"ca.crt": {Type: "CERTIFICATE", Bytes: caCert},
-			"tls.crt": {Type: "CERTIFICATE", Bytes: cert}, "tls.key": {Type: "PRIVATE KEY", Bytes: der}} {
-			c.check(os.WriteFile(filepath.Join(dir, name), pem.EncodeToMemory(block), 0o600))
-		}
-	}
+	ca := testcert.SelfSigned(testcert.Template("replica", service))
+	c.check(ca.WriteDir(c.secretDir(service + "-tls")))
+	c.check(ca.Sign(testcert.Template("operator")).WriteDir(c.secretDir(service + "-operator-tls")))
 }
 
 // try runs a command with a kubeconfig, and returns its standard output.

@@ -2,39 +2,25 @@ package dial
 
 import (
 	"context"
-	"crypto/ed25519"
-	"crypto/rand"
 	"crypto/tls"
-	"crypto/x509"
 	"errors"
 	"io"
 	"net"
 	"strings"
 	"testing"
-	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/health/grpc_health_v1"
+
+	"github.com/understudy-rpc/understudy/internal/testutil/testcert"
 )
 
 // newTLSConfigs returns the configurations of a server, and of a client that has no certificate.
-func newTLSConfigs(t *testing.T) (server, client *tls.Config) {
-	public, private, err := ed25519.GenerateKey(nil)
-	mustSucceed(t, err)
-	template := &x509.Certificate{DNSNames: []string{"replica"}, NotAfter: time.Now().Add(time.Hour)}
-	der, err := x509.CreateCertificate(rand.Reader, template, template, public, private)
-	mustSucceed(t, err)
-	cert, err := x509.ParseCertificate(der)
-	mustSucceed(t, err)
-
-	server = &tls.Config{
-		Certificates: []tls.Certificate{{Certificate: [][]byte{der}, PrivateKey: private}},
-		NextProtos:   []string{"h2"},
-	}
-	client = &tls.Config{RootCAs: x509.NewCertPool(), ServerName: "replica"}
-	client.RootCAs.AddCert(cert)
-	return server, client
+func newTLSConfigs() (server, client *tls.Config) {
+	cert := testcert.SelfSigned(testcert.Template("replica", "replica"))
+	server = &tls.Config{Certificates: []tls.Certificate{cert.TLS}, NextProtos: []string{"h2"}}
+	return server, &tls.Config{RootCAs: cert.Pool(), ServerName: "replica"}
 }
 
 func mustSucceed(t *testing.T, err error) {
@@ -78,7 +64,7 @@ func (c lateCredentials) ClientHandshake(
 }
 
 func TestLateClientLearnsThatItsCertificateIsRejected(t *testing.T) {
-	server, client := newTLSConfigs(t)
+	server, client := newTLSConfigs()
 	server.ClientAuth = tls.RequireAnyClientCert
 	addr, closed := serveOnce(t, server)
 
@@ -95,7 +81,7 @@ func TestLateClientLearnsThatItsCertificateIsRejected(t *testing.T) {
 
 // connectLate returns a connection that the server has accepted and closed. ctx is the attempt's.
 func connectLate(ctx context.Context, t *testing.T) net.Conn {
-	server, client := newTLSConfigs(t)
+	server, client := newTLSConfigs()
 	addr, closed := serveOnce(t, server)
 	dialed, err := net.Dial("tcp", addr)
 	mustSucceed(t, err)

@@ -1,18 +1,16 @@
 package usertext
 
 import (
-	"crypto/ed25519"
 	"crypto/x509"
 	"encoding/binary"
-	"encoding/pem"
 	"fmt"
-	"math/big"
 	"math/rand/v2"
 	"os"
 	"path/filepath"
 	"strings"
 	"testing"
 
+	"github.com/understudy-rpc/understudy/internal/testutil/testcert"
 	"github.com/understudy-rpc/understudy/internal/testutil/typed"
 )
 
@@ -30,19 +28,9 @@ func writeFile(t *testing.T, content string) string {
 }
 
 // newCertificate returns a self-signed certificate and its key, in PEM.
-func newCertificate(t *testing.T) (cert, key string) {
-	public, private, err := ed25519.GenerateKey(nil)
-	check(t, err)
-	template := &x509.Certificate{SerialNumber: big.NewInt(1)}
-	certDER, err := x509.CreateCertificate(nil, template, template, public, private)
-	check(t, err)
-	keyDER, err := x509.MarshalPKCS8PrivateKey(private)
-	check(t, err)
-
-	encode := func(kind string, der []byte) string {
-		return string(pem.EncodeToMemory(&pem.Block{Type: kind, Bytes: der}))
-	}
-	return encode("CERTIFICATE", certDER), encode("PRIVATE KEY", keyDER)
+func newCertificate() (cert, key string) {
+	c := testcert.NewRoot()
+	return string(c.PEM), string(c.KeyPEM)
 }
 
 func poolOf(certs ...string) *x509.CertPool {
@@ -53,8 +41,8 @@ func poolOf(certs ...string) *x509.CertPool {
 
 func TestConcatenatedBundleHasEveryCAOrIsRefused(t *testing.T) {
 	t.Parallel()
-	a, _ := newCertificate(t)
-	b, _ := newCertificate(t)
+	a, _ := newCertificate()
+	b, _ := newCertificate()
 	encoding := func(variant string) string {
 		if strings.HasPrefix(variant, "UTF-16") {
 			return variant
@@ -78,8 +66,8 @@ func TestConcatenatedBundleHasEveryCAOrIsRefused(t *testing.T) {
 
 func TestBundleMayHaveOtherContent(t *testing.T) {
 	t.Parallel()
-	a, key := newCertificate(t)
-	b, _ := newCertificate(t)
+	a, key := newCertificate()
+	b, _ := newCertificate()
 	for name, text := range map[string]string{
 		"comments":           "Főtanúsítvány\n=====\n" + a + "# the end\n",
 		"a key":              key + a,
@@ -94,8 +82,8 @@ func TestBundleMayHaveOtherContent(t *testing.T) {
 
 func TestUnusableCAIsNotSkipped(t *testing.T) {
 	t.Parallel()
-	a, key := newCertificate(t)
-	b, _ := newCertificate(t)
+	a, key := newCertificate()
+	b, _ := newCertificate()
 	for _, tt := range []struct{ text, want string }{
 		{"", "contains no PEM certificate"},
 		{key, "contains no PEM certificate"},
@@ -115,8 +103,8 @@ func TestUnusableCAIsNotSkipped(t *testing.T) {
 
 func TestChainKeepsAnIntermediateAfterAByteOrderMark(t *testing.T) {
 	t.Parallel()
-	leaf, key := newCertificate(t)
-	intermediate, _ := newCertificate(t)
+	leaf, key := newCertificate()
+	intermediate, _ := newCertificate()
 	pair, err := ParseKeyPair(leaf+"\ufeff"+intermediate, key)
 	if err != nil || len(pair.Certificate) != 2 {
 		t.Errorf("ParseKeyPair = %d certificates, %v; want 2", len(pair.Certificate), err)

@@ -2,18 +2,8 @@ package greeterdemo
 
 import (
 	"context"
-	"crypto/ecdsa"
-	"crypto/elliptic"
-	"crypto/rand"
-	"crypto/x509"
-	"crypto/x509/pkix"
-	"encoding/pem"
 	"log/slog"
 	"maps"
-	"math/big"
-	"net"
-	"os"
-	"path/filepath"
 	"testing"
 	"time"
 
@@ -27,81 +17,16 @@ import (
 	"github.com/understudy-rpc/understudy/examples/greeter/helloworld"
 	"github.com/understudy-rpc/understudy/interceptor"
 	"github.com/understudy-rpc/understudy/internal/testutil/process"
+	"github.com/understudy-rpc/understudy/internal/testutil/testcert"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/test/harness/demo"
 	"github.com/understudy-rpc/understudy/test/harness/etcdnode"
 	"github.com/understudy-rpc/understudy/transport"
 )
 
-// testCA issues certificates.
-type testCA struct {
-	t    *testing.T
-	cert *x509.Certificate
-	key  *ecdsa.PrivateKey
-	pem  []byte
-}
-
-func newTestCA(t *testing.T) *testCA {
-	a := &testCA{t: t}
-	a.cert, a.key, a.pem = a.issue(&x509.Certificate{IsCA: true, BasicConstraintsValid: true,
-		KeyUsage: x509.KeyUsageCertSign})
-	return a
-}
-
-func (a *testCA) issue(c *x509.Certificate) (*x509.Certificate, *ecdsa.PrivateKey, []byte) {
-	a.t.Helper()
-	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
-	if err != nil {
-		a.t.Fatal(err)
-	}
-	c.SerialNumber = big.NewInt(time.Now().UnixNano())
-	c.Subject = pkix.Name{CommonName: "understudy test", OrganizationalUnit: []string{"understudy-replica"}}
-	c.NotBefore, c.NotAfter = time.Now().Add(-time.Hour), time.Now().Add(time.Hour)
-	parent := a.cert
-	signer := a.key
-	if parent == nil {
-		parent = c
-		signer = key
-	}
-	der, err := x509.CreateCertificate(rand.Reader, c, parent, key.Public(), signer)
-	if err != nil {
-		a.t.Fatal(err)
-	}
-	cert, err := x509.ParseCertificate(der)
-	if err != nil {
-		a.t.Fatal(err)
-	}
-	return cert, key, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der})
-}
-
 // newCertDir creates a directory with a certificate for the given DNS names and IP addresses.
-func (a *testCA) newCertDir(names ...string) certDir {
-	a.t.Helper()
-	c := &x509.Certificate{
-		KeyUsage:    x509.KeyUsageDigitalSignature,
-		ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth},
-	}
-	for _, n := range names {
-		if ip := net.ParseIP(n); ip != nil {
-			c.IPAddresses = append(c.IPAddresses, ip)
-		} else {
-			c.DNSNames = append(c.DNSNames, n)
-		}
-	}
-	_, key, cert := a.issue(c)
-	der, err := x509.MarshalPKCS8PrivateKey(key)
-	if err != nil {
-		a.t.Fatal(err)
-	}
-	dir := a.t.TempDir()
-	for name, b := range map[string][]byte{
-		"ca.crt": a.pem, "tls.crt": cert, "tls.key": pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: der}),
-	} {
-		if err := os.WriteFile(filepath.Join(dir, name), b, 0o600); err != nil {
-			a.t.Fatal(err)
-		}
-	}
-	return certDir(dir)
+func newCertDir(t *testing.T, ca *testcert.CA, names ...string) certDir {
+	return certDir(ca.Issue(t.TempDir(), "replica", names...))
 }
 
 // Three replicas with TLS are restarted one at a time, each after the previous one's health probe
@@ -109,8 +34,8 @@ func (a *testCA) newCertDir(names ...string) certDir {
 func TestRollingRestartFailsNoCall(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
-	ca := newTestCA(t)
-	etcd, err := etcdnode.Start(ctx, etcdnode.Config{TLS: ca.newCertDir("127.0.0.1").etcd()})
+	ca := testcert.NewCA(t)
+	etcd, err := etcdnode.Start(ctx, etcdnode.Config{TLS: newCertDir(t, ca, "127.0.0.1").etcd()})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -146,7 +71,7 @@ func TestRollingRestartFailsNoCall(t *testing.T) {
 		group = append(group, start(replicaConfig{
 			ReplicaConfig: demo.ReplicaConfig{Name: name, Peers: addrs[1], Level: understudy.Stable,
 				ProcessConfig: demo.ProcessConfig{Group: "greeter", Etcd: etcd.Addr}},
-			tls: ca.newCertDir("greeter", "127.0.0.1"), etcdTLS: ca.newCertDir(),
+			tls: newCertDir(t, ca, "greeter", "127.0.0.1"), etcdTLS: newCertDir(t, ca),
 			listen: addrs[0], health: addrs[2],
 		}))
 	}
@@ -161,7 +86,7 @@ func TestRollingRestartFailsNoCall(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		toEtcd, err := ca.newCertDir().client()
+		toEtcd, err := newCertDir(t, ca).client()
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -180,11 +105,11 @@ func TestRollingRestartFailsNoCall(t *testing.T) {
 		_, err := helloworld.NewGreeterClient(conn).SayHello(ctx, &helloworld.HelloRequest{Name: "Ada"})
 		return err
 	}
-	conn := client(ca.newCertDir())
+	conn := client(newCertDir(t, ca))
 	if err := greet(conn, 10*time.Second); err != nil {
 		t.Fatal(err)
 	}
-	if err := greet(client(newTestCA(t).newCertDir()), time.Second); err == nil {
+	if err := greet(client(newCertDir(t, testcert.NewCA(t))), time.Second); err == nil {
 		t.Error("call succeeded although the client trusts a different CA")
 	}
 

@@ -3,8 +3,6 @@ package peerauth_test
 import (
 	"bytes"
 	"context"
-	"crypto/ed25519"
-	"crypto/rand"
 	"crypto/tls"
 	"crypto/x509"
 	"crypto/x509/pkix"
@@ -20,6 +18,7 @@ import (
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/protobuf/types/known/emptypb"
 
+	"github.com/understudy-rpc/understudy/internal/testutil/testcert"
 	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/understudytest"
@@ -64,35 +63,21 @@ func invoke(t *testing.T, conn *grpc.ClientConn, method string) error {
 
 // An authority is a CA.
 type authority struct {
-	cert *x509.Certificate
-	key  ed25519.PrivateKey
+	root *testcert.Cert
 	pool *x509.CertPool
 }
 
 func newAuthority(lifetime time.Duration) *authority {
-	_, key, _ := ed25519.GenerateKey(nil)
-	a := &authority{key: key, pool: x509.NewCertPool(), cert: &x509.Certificate{Subject: pkix.Name{CommonName: "ca"},
-		IsCA: true, BasicConstraintsValid: true, NotBefore: time.Now(), NotAfter: time.Now().Add(lifetime)}}
-	a.cert = a.sign(a.cert, key).Leaf
-	a.pool.AddCert(a.cert)
-	return a
-}
-
-func (a *authority) sign(template *x509.Certificate, key ed25519.PrivateKey) *tls.Certificate {
-	der, err := x509.CreateCertificate(rand.Reader, template, a.cert, key.Public(), a.key)
-	if err != nil {
-		panic(err)
-	}
-	leaf, _ := x509.ParseCertificate(der)
-	return &tls.Certificate{Certificate: [][]byte{der}, PrivateKey: key, Leaf: leaf}
+	root := testcert.SelfSigned(x509.Certificate{Subject: pkix.Name{CommonName: "ca"},
+		NotBefore: time.Now(), NotAfter: time.Now().Add(lifetime)})
+	return &authority{root: root, pool: root.Pool()}
 }
 
 // issue returns a certificate for clients and servers.
 func (a *authority) issue(host string, lifetime time.Duration, units ...string) *tls.Certificate {
-	_, key, _ := ed25519.GenerateKey(nil)
-	return a.sign(&x509.Certificate{Subject: pkix.Name{CommonName: host, OrganizationalUnit: units},
+	return &a.root.Sign(x509.Certificate{Subject: pkix.Name{CommonName: host, OrganizationalUnit: units},
 		DNSNames: []string{host}, IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)},
-		NotBefore: time.Now(), NotAfter: time.Now().Add(lifetime)}, key)
+		NotBefore: time.Now(), NotAfter: time.Now().Add(lifetime)}).TLS
 }
 
 // renewing returns a configuration for mutual TLS that calls current for each handshake.

@@ -1,7 +1,6 @@
 package peerauth_test
 
 import (
-	"crypto/ed25519"
 	"crypto/tls"
 	"crypto/x509"
 	"net/url"
@@ -22,9 +21,8 @@ func TestPeerRolesMapAndRevokeSPIFFEIDs(t *testing.T) {
 	run(t, func(t *testing.T) {
 		ca := newAuthority(year)
 		config := func(host, role string) *tls.Config {
-			_, key, _ := ed25519.GenerateKey(nil)
-			return ca.config(ca.sign(&x509.Certificate{DNSNames: []string{host}, NotAfter: time.Now().Add(year),
-				URIs: []*url.URL{{Scheme: "spiffe", Host: "example.com", Path: "/" + role}}}, key))
+			return ca.config(&ca.root.Sign(x509.Certificate{DNSNames: []string{host}, NotAfter: time.Now().Add(year),
+				URIs: []*url.URL{{Scheme: "spiffe", Host: "example.com", Path: "/" + role}}}).TLS)
 		}
 		var revoked atomic.Bool
 		g := newGroup(t, 2, func(host string) *tls.Config { return config(host, "replica") },

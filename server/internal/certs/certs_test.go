@@ -10,7 +10,7 @@ import (
 
 	"google.golang.org/grpc/credentials"
 
-	"github.com/understudy-rpc/understudy/server/internal/certs/certstest"
+	"github.com/understudy-rpc/understudy/internal/testutil/testcert"
 )
 
 func open(t *testing.T, dir string) *Source {
@@ -52,8 +52,8 @@ func TestCertificatesAndCAsAreReloaded(t *testing.T) {
 		"gRPC": func(s *Source) credentials.TransportCredentials { return s.ClientCredentials("bank") },
 		"etcd": func(s *Source) credentials.TransportCredentials { return credentials.NewTLS(s.ClientConfig(nil)) },
 	} {
-		old := certstest.NewCA(t)
-		next := certstest.NewCA(t)
+		old := testcert.NewCA(t)
+		next := testcert.NewCA(t)
 		serverDir := old.Issue(t.TempDir(), "replica", "bank")
 		clientDir := old.Issue(t.TempDir(), "none", "app")
 		server := open(t, serverDir)
@@ -91,7 +91,7 @@ func TestCertificatesAndCAsAreReloaded(t *testing.T) {
 }
 
 func TestServerNameIsVerified(t *testing.T) {
-	ca := certstest.NewCA(t)
+	ca := testcert.NewCA(t)
 	client := open(t, ca.Issue(t.TempDir(), "none", "app"))
 	etcd := func(hosts ...string) credentials.TransportCredentials {
 		return credentials.NewTLS(client.ClientConfig(hosts))

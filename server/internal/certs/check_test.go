@@ -12,7 +12,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/understudy-rpc/understudy/server/internal/certs/certstest"
+	"github.com/understudy-rpc/understudy/internal/testutil/testcert"
 )
 
 func writeCAs(t *testing.T, dir string, pems ...[]byte) {
@@ -36,8 +36,8 @@ func wantRenewal(t *testing.T, s *Source, previous *x509.Certificate, refusal st
 }
 
 func TestUnusableRenewalIsRefused(t *testing.T) {
-	ca := certstest.NewCA(t)
-	other := certstest.NewCA(t)
+	ca := testcert.NewCA(t)
+	other := testcert.NewCA(t)
 	issue := func(template x509.Certificate, role string, names ...string) func(string) {
 		return func(dir string) { ca.IssueFrom(template, dir, role, names...) }
 	}
@@ -93,7 +93,7 @@ func TestUnusableRenewalIsRefused(t *testing.T) {
 func TestRefusedRenewalIsAdoptedInTime(t *testing.T) {
 	for _, role := range []string{"replica", "none"} {
 		synctest.Test(t, func(t *testing.T) {
-			ca := certstest.NewCA(t)
+			ca := testcert.NewCA(t)
 			dir := ca.Issue(t.TempDir(), role, "bank")
 			s := open(t, dir)
 			if role == "replica" {
@@ -135,7 +135,7 @@ func TestRefusalDoesNotWaitForTheLog(t *testing.T) {
 		defer close(stalled)
 		slog.SetDefault(slog.New(slog.NewTextHandler(stalled, nil)))
 
-		dir := certstest.NewCA(t).Issue(t.TempDir(), "none", "app")
+		dir := testcert.NewCA(t).Issue(t.TempDir(), "none", "app")
 		s := open(t, dir)
 		writeCAs(t, dir)
 
@@ -150,8 +150,8 @@ func TestRefusalDoesNotWaitForTheLog(t *testing.T) {
 
 // These are the steps that the server's guide gives.
 func TestReplicaFollowsAChangeOfItsCA(t *testing.T) {
-	old := certstest.NewCA(t)
-	next := certstest.NewCA(t)
+	old := testcert.NewCA(t)
+	next := testcert.NewCA(t)
 	dir := old.Issue(t.TempDir(), "replica", "bank")
 	s := open(t, dir)
 	s.ExpectReplica("bank")

@@ -2,10 +2,7 @@ package scenario
 
 import (
 	"context"
-	"crypto/ed25519"
-	"crypto/rand"
 	"crypto/tls"
-	"crypto/x509"
 	"fmt"
 	"slices"
 	"strings"
@@ -18,6 +15,7 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 
 	"github.com/understudy-rpc/understudy/internal/testutil/fakedisk"
+	"github.com/understudy-rpc/understudy/internal/testutil/testcert"
 	"github.com/understudy-rpc/understudy/journal"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica"
@@ -446,34 +444,18 @@ func TestSuccessorOfSlowPrimary(t *testing.T) {
 }
 
 // selfSignedTLS returns credentials whose handshake has the round trips of TLS 1.3.
-func selfSignedTLS(t *testing.T) credentials.TransportCredentials {
-	public, private, err := ed25519.GenerateKey(rand.Reader)
-	if err != nil {
-		t.Fatal(err)
-	}
-	template := &x509.Certificate{
-		DNSNames: []string{"replica0", "replica1", "replica2"}, NotAfter: fakeStart.Add(time.Hour),
-	}
-	der, err := x509.CreateCertificate(rand.Reader, template, template, public, private)
-	if err != nil {
-		t.Fatal(err)
-	}
-	leaf, err := x509.ParseCertificate(der)
-	if err != nil {
-		t.Fatal(err)
-	}
-
-	roots := x509.NewCertPool()
-	roots.AddCert(leaf)
+func selfSignedTLS() credentials.TransportCredentials {
+	template := testcert.Template("replica", "replica0", "replica1", "replica2")
+	template.NotBefore = fakeStart
+	cert := testcert.SelfSigned(template)
 	return credentials.NewTLS(&tls.Config{
-		Certificates: []tls.Certificate{{Certificate: [][]byte{der}, PrivateKey: private}},
-		RootCAs:      roots, MinVersion: tls.VersionTLS13,
+		Certificates: []tls.Certificate{cert.TLS}, RootCAs: cert.Pool(), MinVersion: tls.VersionTLS13,
 	})
 }
 
 // The first primary has never connected to its backups, so its pings need a handshake too.
 func TestHandoverWithRoundTripsOf400ms(t *testing.T) {
-	for _, creds := range []credentials.TransportCredentials{insecure.NewCredentials(), selfSignedTLS(t)} {
+	for _, creds := range []credentials.TransportCredentials{insecure.NewCredentials(), selfSignedTLS()} {
 		synctest.Test(t, func(t *testing.T) {
 			var c *understudytest.Cluster
 			c = understudytest.New(t, 0, registerLedger, understudytest.Logger(verbose),

@@ -4,17 +4,9 @@ package cli
 
 import (
 	"context"
-	"crypto/ecdsa"
-	"crypto/elliptic"
-	"crypto/rand"
 	"crypto/tls"
-	"crypto/x509"
-	"crypto/x509/pkix"
-	"encoding/pem"
 	"errors"
-	"math/big"
 	"net"
-	"os"
 	"path/filepath"
 	"testing"
 	"time"
@@ -27,6 +19,7 @@ import (
 	"google.golang.org/protobuf/types/known/emptypb"
 
 	"github.com/understudy-rpc/understudy/interceptor"
+	"github.com/understudy-rpc/understudy/internal/testutil/testcert"
 	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/test/harness/etcdnode"
@@ -37,6 +30,7 @@ import (
 type testEnv struct {
 	t      *testing.T
 	etcd   *etcdnode.Node
+	cert   *testcert.Cert
 	tlsDir string      // has ca.crt, tls.crt and tls.key
 	tls    *tls.Config // for clients and servers
 
@@ -72,51 +66,26 @@ func (env *testEnv) startEtcd() {
 	env.etcd = etcd
 }
 
+const commonName = "understudyctl's test"
+
 // generateCert creates a self-signed client and server certificate for 127.0.0.1.
 func (env *testEnv) generateCert() {
 	env.t.Helper()
-	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
-	if err != nil {
-		env.t.Fatal(err)
-	}
-	c := &x509.Certificate{
-		SerialNumber: big.NewInt(1),
-		Subject:      pkix.Name{CommonName: "understudyctl's test", OrganizationalUnit: []string{"understudy-replica"}},
-		NotBefore:    time.Now().Add(-time.Hour), NotAfter: time.Now().Add(time.Hour),
-		IsCA: true, BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign | x509.KeyUsageDigitalSignature,
-		ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth},
-		IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)}, DNSNames: []string{"test"},
-	}
-	cert, err := x509.CreateCertificate(rand.Reader, c, c, key.Public(), key)
-	if err != nil {
-		env.t.Fatal(err)
-	}
-	env.tlsDir = env.writeTLSDir(cert, cert, key)
-	pair, err := tls.LoadX509KeyPair(filepath.Join(env.tlsDir, "tls.crt"), filepath.Join(env.tlsDir, "tls.key"))
-	if err != nil {
-		env.t.Fatal(err)
-	}
-	roots := x509.NewCertPool()
-	roots.AddCert(pair.Leaf)
-	env.tls = &tls.Config{Certificates: []tls.Certificate{pair}, RootCAs: roots, ClientCAs: roots,
+	template := testcert.Template("replica", "127.0.0.1", "test")
+	template.Subject.CommonName = commonName
+	env.cert = testcert.SelfSigned(template)
+	env.tlsDir = env.writeTLSDir(env.cert)
+
+	roots := env.cert.Pool()
+	env.tls = &tls.Config{Certificates: []tls.Certificate{env.cert.TLS}, RootCAs: roots, ClientCAs: roots,
 		ClientAuth: tls.RequireAndVerifyClientCert}
 }
 
-// writeTLSDir returns a new directory for the flag --tls. The certificates are in DER.
-func (env *testEnv) writeTLSDir(ca, cert []byte, key any) string {
-	private, err := x509.MarshalPKCS8PrivateKey(key)
-	if err != nil {
-		env.t.Fatal(err)
-	}
+// writeTLSDir returns a new directory for the flag --tls.
+func (env *testEnv) writeTLSDir(cert *testcert.Cert) string {
 	dir := env.t.TempDir()
-	for name, block := range map[string]*pem.Block{
-		"ca.crt":  {Type: "CERTIFICATE", Bytes: ca},
-		"tls.crt": {Type: "CERTIFICATE", Bytes: cert},
-		"tls.key": {Type: "PRIVATE KEY", Bytes: private},
-	} {
-		if err := os.WriteFile(filepath.Join(dir, name), pem.EncodeToMemory(block), 0o600); err != nil {
-			env.t.Fatal(err)
-		}
+	if err := cert.WriteDir(dir); err != nil {
+		env.t.Fatal(err)
 	}
 	return dir
 }

@@ -3,25 +3,17 @@
 package cli
 
 import (
-	"crypto/rand"
-	"crypto/x509"
 	"testing"
 
+	"github.com/understudy-rpc/understudy/internal/testutil/testcert"
 	"github.com/understudy-rpc/understudy/replica"
 )
 
-// certFor returns a directory whose certificate has the given role and the environment's key.
+// certFor returns a directory whose certificate has the given role.
 func (env *testEnv) certFor(role string) string {
-	ca := env.tls.Certificates[0]
-	c := *ca.Leaf
-	c.IsCA = false
-	c.RawSubject = nil
-	c.Subject.OrganizationalUnit = []string{"understudy-" + role}
-	der, err := x509.CreateCertificate(rand.Reader, &c, ca.Leaf, c.PublicKey, ca.PrivateKey)
-	if err != nil {
-		env.t.Fatal(err)
-	}
-	return env.writeTLSDir(ca.Leaf.Raw, der, ca.PrivateKey)
+	template := testcert.Template(role, "127.0.0.1", "test")
+	template.Subject.CommonName = commonName
+	return env.writeTLSDir(env.cert.Sign(template))
 }
 
 func TestStatusOfShrinkingGroup(t *testing.T) {

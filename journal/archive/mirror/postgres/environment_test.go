@@ -1,11 +1,7 @@
 package postgres
 
 import (
-	"crypto/ed25519"
-	"crypto/x509"
-	"encoding/pem"
 	"fmt"
-	"math/big"
 	"os"
 	"path/filepath"
 	"slices"
@@ -14,6 +10,7 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
+	"github.com/understudy-rpc/understudy/internal/testutil/testcert"
 	"github.com/understudy-rpc/understudy/internal/testutil/typed"
 )
 
@@ -68,21 +65,14 @@ func TestKeywordsInUpperCaseAreRefused(t *testing.T) {
 }
 
 func TestEveryFileIsReadOrRefused(t *testing.T) {
-	public, private, err := ed25519.GenerateKey(nil)
-	check(t, err)
-	template := &x509.Certificate{SerialNumber: big.NewInt(1)}
-	certDER, err := x509.CreateCertificate(nil, template, template, public, private)
-	check(t, err)
-	keyDER, err := x509.MarshalPKCS8PrivateKey(private)
-	check(t, err)
-
-	cert := string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: certDER}))
+	root := testcert.NewRoot()
+	cert := string(root.PEM)
 	files := map[string]string{
 		"PGPASSFILE":    "*:*:*:*:hunter2\n",
 		"PGSERVICEFILE": "[shop]\napplication_name=shop\n",
 		"PGSSLROOTCERT": cert,
 		"PGSSLCERT":     cert,
-		"PGSSLKEY":      string(pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: keyDER})),
+		"PGSSLKEY":      string(root.KeyPEM),
 	}
 	dir := t.TempDir()
 	write := func(name, content string) {
