@@ -8,6 +8,16 @@ import (
 // Level determines how the backups learn the order of requests and when a call returns. It is set
 // per group, where the default is Stable, and may be raised per client or call. The zero value is
 // invalid, so that an unset variable cannot select a level that may lose writes.
+//
+// Below Stable, a request exists only at its client and the primary for up to 3 ms plus one hop on
+// a healthy network. At Reflected with fan-out, so does its order number for up to 50 ms. If the
+// primary is partitioned from its backups, that lasts until they elect a new one.
+//
+// At any level, a call takes four hops and waits for the slowest backup if its handler is
+// primary-only. It can do so if it is ordered just after a side effect, a request for space under
+// the state quota, or the opening of a session. So does a write whose reply is above or near the
+// client's receive limit, because the client could not confirm a reply that it rejects. With gRPC's
+// default of 4 MiB, that begins at about 3.5 MiB.
 type Level int
 
 const (

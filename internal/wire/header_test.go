@@ -346,7 +346,7 @@ func runsToProto(as []orderstate.Announcement, envelope bool) []*pb.Run {
 	return rs
 }
 
-// docs/concepts/levels.md states from which size a write's reply waits for the backups.
+// understudy.Level states from which size a write's reply waits for the backups.
 func TestRepliesNearTheDefaultLimitMayExceedIt(t *testing.T) {
 	t.Parallel()
 	var h Header

@@ -41,7 +41,7 @@ func (p Plan) resize(r Request) Request {
 }
 
 // hasReplyNearLimit reports whether c is a write whose reply, at any level, waits for the backups
-// because of its size; see docs/concepts/levels.md.
+// because of its size; see understudy.Level.
 func (c Call) hasReplyNearLimit() bool {
 	const nearLimit = 3639 << 10 // the library's threshold, less 1 KiB for the reply's encoding
 	return !c.Request.Read && c.Request.ReplySize > nearLimit
