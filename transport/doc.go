@@ -35,6 +35,10 @@
 //
 // While the replicas or etcd are unreachable, calls wait as if they had grpc.WaitForReady.
 //
+// The group recognizes the client's retries for as long as the connection's session lasts: until
+// the ClientConn is closed, or has been disconnected for 30 s. That shrinks to 1 s once a user's
+// sessions fill much of its share of memory.
+//
 // # One-way calls
 //
 // A call of a method with the option understudy.v1.one_way returns once it is in the connection's
@@ -42,6 +46,24 @@
 // Accepted calls are retried until the connection is closed, and are executed once and in order.
 // Call [Flush] before Close to wait for them and to receive their failures. The first one-way call
 // waits up to 1 s for the client to connect.
+//
+// A call that has failed is not retried. For the result of one call, pass it grpc.OnFinish. A
+// failed call was executed if its handler returned the error. It was not if it exceeds the server's
+// size limit or an interceptor has rejected it, unless that interceptor admits an earlier attempt
+// that arrives late. Its outcome is unknown if the connection was closed, the group lost data or
+// was replaced, three primaries crashed during it, or its session expired and the primary has no
+// record of it.
+//
+// A temporary rejection, such as Unavailable from an interceptor, is retried for 24 hours, and
+// later calls wait. That includes ResourceExhausted for a request that needs too much memory once
+// it is decoded, so limit the number of its elements. If an earlier attempt was executed, the limit
+// is 30 s, or 100 ms for a final rejection, and the call then ends as Unknown. An outage has no
+// limit, and neither has Unavailable from a proxy or from the credentials.
+//
+// Per-RPC credentials should therefore return Unavailable while their token server is down. Any
+// other error, apart from a timeout, fails each queued call in turn. A token that an interceptor
+// adds before Understudy's is not renewed while the call waits. A timeout in the service config
+// applies to each attempt. [Monitor] counts the queued and the failed calls.
 //
 // # Other gRPC options
 //
