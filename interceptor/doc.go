@@ -80,4 +80,142 @@
 // position sees each of these RPCs that the primary admits, with the application's messages, so a
 // message in flight during a failover may be seen on two servers. An interceptor after DialOptions
 // also sees each RPC, but with encoded messages interleaved with protocol messages.
+//
+// Client stream interceptors also see the session streams, which are bidirectional. List a stream
+// retry interceptor before DialOptions, or it never retries a call.
+//
+// # Repeated attempts
+//
+// Suppose that a connection breaks before the reply of a write arrives. The client sends a second
+// attempt, and the server interceptors run again. When they call their handler, they get the stored
+// reply, and neither the replicated interceptors nor the service's handler runs.
+//
+// An interceptor can reject such an attempt, but cannot undo the call, so the caller must not
+// receive a code that implies that nothing was executed. After Unavailable or ResourceExhausted,
+// the client retries until it gets the stored reply or its context ends. After any other code it
+// returns Unknown. A read has no effect, so its caller receives the interceptor's error unchanged.
+//
+// If an interceptor after Understudy's calls its handler and then fails a successful write,
+// Unavailable and ResourceExhausted become Unknown, and other codes reach the caller. The primary
+// cannot replace the error of an earlier interceptor. The client then retries Unavailable, and
+// returns Internal for ResourceExhausted.
+//
+// Three kinds of calls have attempts of their own:
+//
+//   - Interceptors after Understudy's see a one-way call only once the client's previous one has
+//     been ordered, or can no longer be, so a slow interceptor cannot reorder them. The primary
+//     rejects an attempt that it has held for 1 s, and the client sends another.
+//   - They see a call that waits with understudy.RetryOnChange as one that fails with the handler's
+//     error, and its next attempt as a new call. If they reject that, the wait ends without effect,
+//     and the caller receives their error.
+//   - After a failover they receive the request of a server-streaming call again, but not the
+//     earlier messages of a client stream. If the new RPC has another principal, an ordered stream
+//     fails with PermissionDenied, and a read-only one runs as the new principal.
+//
+// # Requests, responses and headers
+//
+// Only read-only streams and the streams of stock clients pass an interceptor's change of a request
+// to the handler. A stream interceptor may change or drop a response. If it adds or delays one, a
+// read-only call or a library client's call fails with Internal.
+//
+// A unary handler's header leaves with the reply. If an interceptor has already sent a header, the
+// handler's is dropped, and the handler gets no error, because it could not get one on a backup. A
+// read-only stream's handler does get gRPC's error. To filter a handler's header and trailer, wrap
+// the context's ServerTransportStream, or the methods SendHeader and SetTrailer of a stream. Only
+// interceptors can call grpc.SetSendCompressor. It fails for a multiplexed call and for a stock
+// client's read, and they should ignore that error.
+//
+// Replicated metadata, such as the keys of replica.WithIncomingMetadata, precedes the message of a
+// unary request. If that could exceed a size limit, it travels in the metadata
+// understudy-prefix-bin instead. A proxy must forward that key and understudy-bin, and leave about
+// 3 KiB for the latter in headers and trailers.
+//
+// # Size limits
+//
+// Keep each header and trailer, with its status, below 16 MiB. A larger one fails the call, even if
+// it was executed. Without [ServerOptions] or [transport.ConnOptions], set that limit yourself:
+// grpc-go has announced a default of 8 KiB, above which it can close the connection.
+//
+// Set a stream's grpc.MaxCallRecvMsgSize on the call, on the connection or in an interceptor before
+// Understudy's. A later interceptor cannot raise the limit. If it lowers the limit, an oversized
+// response ends the stream before it is read. The size limits of a service config also apply to a
+// stream's protocol headers and to the handler's header, so use call options for limits below 4
+// KiB.
+//
+// If a stream's response exceeds a library client's limit, the caller receives ResourceExhausted.
+// The client's stats handlers and later interceptors see how the RPC ended: Canceled if the handler
+// was still running, or the handler's own error. If the handler has succeeded, they see
+// ResourceExhausted, and so do the server's stats handlers.
+//
+// # Nested calls
+//
+// The client interceptors before Understudy's see a handler's nested call on every replica. The
+// later ones and the stats handlers see only the primary's attempts. Their context has the values
+// of the handler's call, but no access to its tables. For one-way calls, see replica.WithCallees;
+// all their deliveries appear under the span of the one canceled call that it describes.
+//
+// # Writes of stock clients
+//
+// The entry replica runs the server interceptors, which see one call however many attempts it
+// makes. Before it repeats a unary write, it runs them and replica.WithSessionAuth again if the
+// write has waited for a change, or was last admitted over a second ago. The first run is still in
+// progress, and only that run affects the response. The handler of a later run returns Canceled.
+//
+// The call stops if a later run rejects it, yields another principal, or takes over 10 s. If an
+// earlier attempt may have been executed, the client receives an unknown outcome instead of the
+// rejection. During an outage, Unavailable and ResourceExhausted only delay the call.
+//
+// # Reads of stock clients
+//
+// A read-only handler may need the context values of the interceptors, and those cannot cross the
+// network. The entry replica therefore forwards a read before any interceptor has run:
+//
+//	entry replica  TLS, size limits, tap handles, HTTP middleware, replica.WithSessionAuth
+//	primary        server interceptors in any position, replica.WithPrincipal, the handler
+//	both           stats handlers
+//
+// The interceptors run once for each attempt, so again after a failover or a wait. The peer, its
+// certificates and the metadata in their context are the client's, but the connection and the
+// server are those of the peer port. The client's tokens cross that port, and never enter the log.
+// Until the interceptors admit a read, both replicas charge it to the memory share of the client's
+// connection. A unary read stays on that share at the entry replica, so the callers behind one
+// proxy connection compete for it. To reject a caller before anything is forwarded, use
+// replica.WithSessionAuth, which must not depend on the interceptors' context values.
+//
+// The primary calls TagConn and TagRPC of each stats handler, so TagConn cannot keep a connection's
+// state. It reports the read's header, beginning and end, but no messages. A read thus has two
+// server spans, even if the entry replica is the primary. A panic in an interceptor, in
+// replica.WithPrincipal or in a stats handler there fails only that read, with Internal. A
+// goroutine that an interceptor starts must recover its own panics, including those of later
+// interceptors.
+//
+// A forwarded read has these limits:
+//
+//   - The key material of the TLS connection is not forwarded.
+//   - It fails with ResourceExhausted if its metadata and certificates exceed 1 MiB.
+//   - Without a deadline it fails with Unavailable after 30 s. For a stream, that limits only the
+//     time until the primary admits it.
+//   - The interceptors of a server-streaming call start only after its request has arrived, because
+//     the request can select the shard. They therefore never see one that exceeds the receive
+//     limit.
+//
+// If the entry replica has unary or stream interceptors and the primary has none of that kind, the
+// entry replica runs its own. The handler then receives the principal and the metadata, but no
+// context values. An open stream can end with Unavailable when the primary role moves between such
+// replicas. No other difference between the chains is detected.
+//
+// The entry replica also runs them in the three cases that docs/guides/interceptors.md lists. With
+// a tap handle or HTTP, a value from TagConn is such a case too. The read then fails with
+// FailedPrecondition if an interceptor replaces the context or wraps the stream, and a panic
+// crashes the entry replica, as in plain gRPC.
+//
+// # Codecs
+//
+// Replicated methods use the protobuf wire format, with proto2, proto3 or editions, and the open or
+// the opaque Go API. Understudy encodes their messages itself, because replicas compare their
+// replies byte for byte, so another codec speeds up only unreplicated services. A program may
+// install that of vtprotobuf, or one named proto that falls back to google.golang.org/protobuf.
+// With any other as the server's default, Serve fails. If a Go client selects another format, such
+// as JSON, the call fails with Unimplemented. An etcd client that is not from election.Dial uses
+// the program's codec.
 package interceptor

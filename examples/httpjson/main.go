@@ -3,7 +3,23 @@
 //
 // It runs in development mode, and without flags as a single replica that needs no etcd. For a
 // group, start several with the same -etcd and different -name, -listen and -http. See
-// docs/guides/clients-and-proxies.md.
+// docs/guides/stock-clients.md.
+//
+// To do the same in another server:
+//
+//   - Give vanguard only your own services, and make it send binary protobuf.
+//   - Copy the strict codec of transcoder.go, which answers a client's mistake with 400. Vanguard's
+//     own ignores a misspelt field, and answers other mistakes with 500, which clients retry. With
+//     the strict codec, deploy a new field on the replicas before clients send it.
+//   - Configure TLS on the http.Server. HTTP calls pass through the server's interceptors, but
+//     grpc.Creds does not apply.
+//   - Add no context values in HTTP middleware; see docs/guides/interceptors.md.
+//   - Call http.Server.Shutdown before Replica.Stop. The replica then ends that server's streams
+//     and waiting calls with Unavailable, and its other calls finish. A client that has stopped
+//     reading still blocks Shutdown, so give it a deadline, and then call Close.
+//
+// A separate gateway can instead serve all its subscribers through one library connection, up to
+// its share of memory.
 package main
 
 import (
