@@ -19,6 +19,9 @@ import (
 // the call's writes would exceed 16 MiB or half of the log's memory limit, and FailedPrecondition
 // in any other kind of handler or after the handler has returned. If ctx does not derive from a
 // handler's context, as in an unreplicated server, it only calls change.
+//
+// A read-only stream's Send waits for the running write, and fails with Aborted after 3 s, so hold
+// no lock of the storage during it.
 func RecordWrite(ctx context.Context, write []byte, change func() error) error {
 	t := turn.FromContext(ctx)
 	if t == nil {

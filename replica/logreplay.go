@@ -28,6 +28,11 @@ import (
 // streams then add another maxBytes (at least 128 MiB), the log is dropped and joins fail. See
 // [Status.ReplayLogBytes].
 //
+// Sessions add to the log too. At the limit, even a retry with an idempotency key fails. With a
+// journal, each checkpoint holds the whole log, and aborts the ordered streams that stay open.
+// Close must not wait for running handlers, and no unreplicated service may use the discarded
+// value. A test uses understudytest.LogReplay.
+//
 // [New] fails if register is nil or maxBytes is not positive.
 func LogReplay(register func(grpc.ServiceRegistrar), maxBytes int) Kind {
 	return Kind{replay: &logReplay{register, maxBytes}}

@@ -1,5 +1,11 @@
 // Package bigtable replicates the unmodified Bigtable emulator, bttest. Its state is private, so
 // every replica runs the writing handlers, and replicas join by log replay.
+//
+// bttest 1.60.0 has no hook for its clock. A mutation with ServerTime therefore stores another time
+// on each replica, which understudyctl compare reports; send explicit timestamps. The reply of
+// ReadModifyWriteRow has the replica's time, so after one such call no replica can join, as
+// Status.JoinFailure reports. bttest also applies garbage collection rules in a background
+// goroutine, at different times on each replica, and the tests set none.
 package bigtable
 
 import (

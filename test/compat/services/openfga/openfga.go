@@ -1,5 +1,13 @@
 // Package openfga replicates an unmodified OpenFGA server. Its handlers create random IDs and start
 // goroutines, so only the primary runs them, and backups apply their writes to the memory store.
+//
+// Each of the five writing methods of its storage interface encodes its arguments, which include
+// the IDs that the handler has chosen, and makes the change through understudy.RecordWrite. The
+// memory store has no snapshots, so replicas join by log replay.
+//
+// In OpenFGA 1.23.0, some reads differ between replicas, as understudyctl compare reports. The
+// memory store creates the change IDs of ReadChanges, so after a failover a continuation token can
+// repeat or skip changes. Read, GetStore and ListStores return correct data, but other timestamps.
 package openfga
 
 import (
