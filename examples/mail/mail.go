@@ -68,6 +68,14 @@ func (Service) Pull(ctx context.Context, req *pb.PullRequest) (*pb.PullResponse,
 }
 
 // StreamingPull removes and sends letters while the client has granted credit.
+//
+// Its two goroutines share variables without a mutex, because only one runs at a time. Wait
+// evaluates its condition again when they or the mailbox have changed.
+//
+// p holds all progress, and its type is in a .proto file of this service, mailpb/state.proto. A
+// joining replica starts the handler from the top with the saved p, and reaches the same Recv, Wait
+// or Send without writing anything. Send commits the deletion and may then block, so p.Sending
+// keeps the letter until it returns.
 func (Service) StreamingPull(stream pb.Mail_StreamingPullServer) error {
 	ctx := stream.Context()
 	p := new(pb.Progress)

@@ -173,7 +173,6 @@ var (
 	compareJobs func(a, b *pb.Job) int
 	depth       func(ctx context.Context, symbol string) *pb.Depth
 	greeting    func(name string, count uint64) *pb.HelloReply
-	oldest      func(context.Context, understudy.Path) *pb.Letter
 	pullTimeout time.Duration
 )
 
@@ -195,9 +194,3 @@ var guests struct {
 	NewMemoryStore func() guestStore
 	NewServer      func(guestStore) any
 }
-
-// A service that keeps its FSM.
-var (
-	openFSM    func() raft.FSM
-	newGreeter func(adapter any) greeter
-)
