@@ -34,7 +34,7 @@ const (
 		"maxBackoff": "1s", "backoffMultiplier": 2, "retryableStatusCodes": ["UNAVAILABLE"]}}]}`
 )
 
-// DialStock returns a stock gRPC client with the settings of docs/guides/clients-and-proxies.md.
+// DialStock returns a stock gRPC client with the settings of docs/guides/stock-clients.md.
 // seeds lists the replicas' addresses, separated by commas.
 func DialStock(seeds, group, tlsDir string, opts ...grpc.DialOption) (*grpc.ClientConn, error) {
 	tlsConfig, err := loadClientTLS(tlsDir)

@@ -16,7 +16,7 @@ var bearer = "Bearer " + strings.Repeat("abcDEF0123", 80)
 // withToken makes a client send the token with every call.
 var withToken = grpc.WithPerRPCCredentials(tokenSource{})
 
-// requireToken has the interceptors of docs/guides/middleware.md.
+// requireToken has the interceptors of docs/guides/interceptors.md.
 var requireToken = []grpc.ServerOption{
 	grpc.ChainUnaryInterceptor(authenticate), grpc.ChainStreamInterceptor(authenticateStream),
 }

@@ -153,7 +153,7 @@ func TestMetadataOfAReadIsLimitedBeforeItIsForwarded(t *testing.T) {
 	})
 }
 
-// It follows "Before authentication" in docs/internals/interceptors.md.
+// It follows "Reads of stock clients" in the comment of package interceptor.
 func TestSessionAuthRejectsAReadBeforeItIsForwarded(t *testing.T) {
 	run(t, func(t *testing.T) {
 		var runs atomic.Int32
