@@ -45,7 +45,8 @@ func ValidPrefix(prefix string) error {
 }
 
 // NewEtcdStore returns a Store that opens groups with [NewEtcd]. The caller owns client.
-// ListGroups needs read permission on the whole prefix.
+// ListGroups needs read permission on the whole prefix. If client uses etcd's namespace wrappers,
+// wrap its KV, Watcher and Lease.
 func NewEtcdStore(client *clientv3.Client, opts ...EtcdOption) Store {
 	return newEtcdStore(func() *clientv3.Client { return client }, new(sync.Mutex), opts)
 }

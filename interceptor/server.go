@@ -49,6 +49,9 @@ func StreamServerInterceptor(r Replica) grpc.StreamServerInterceptor {
 // 1 s, so that the waiting calls of a dead client take nothing. A later grpc.KeepaliveParams
 // replaces that setting; give it a Time of 1 s and a Timeout of 5 minutes. Clients may then ping
 // the server every 5 s, unless a later grpc.KeepaliveEnforcementPolicy says otherwise.
+//
+// If your keepalive parameters set MaxConnectionAge, also set MaxConnectionAgeGrace. Otherwise a
+// client keeps checking its old connection, and its calls can hang if the new one dies silently.
 func ServerOptions(r Replica) []grpc.ServerOption {
 	opts := []grpc.ServerOption{
 		grpc.ChainUnaryInterceptor(UnaryServerInterceptor(r)), grpc.ChainStreamInterceptor(StreamServerInterceptor(r)),

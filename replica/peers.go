@@ -63,6 +63,10 @@ func DefaultPeerRole(cert *x509.Certificate) PeerRole { return PeerRole(peerauth
 // [crypto/tls.ConnectionState.VerifiedChains]. It is called concurrently: for each connection in
 // either direction, and again every minute. A connection is closed when its role changes, so
 // returning "" revokes a certificate.
+//
+// Credentials that verify in a callback instead, as SPIFFE libraries do, must add the chain to the
+// credentials.TLSInfo that they return. A proxy that terminates TLS hides the certificate, so it
+// needs [WithInsecurePeers] and access rules of its own.
 func WithPeerRoles(roleOf func(cert *x509.Certificate) PeerRole) Option {
 	return func(c *config) {
 		c.check("WithPeerRoles", roleOf != nil, msgNil)

@@ -33,6 +33,7 @@ func WithInterval(d time.Duration) Option { return func(c *config) { c.interval 
 
 // WithBaseInterval sets how often an active group uploads the journal's checkpoint as a base. The
 // default is six hours. A long log, a new release and a promotion also make a base due.
+// The interval bounds the log that a restore must replay.
 func WithBaseInterval(d time.Duration) Option { return func(c *config) { c.baseInterval = d } }
 
 // WithAuditInterval sets how often the primary checks that the store has a base and a log that lead
@@ -59,6 +60,9 @@ func WithBuffer(bytes int) Option { return func(c *config) { c.buffer = bytes } 
 // After a change of the recipients the primary uploads a base, so that the new keys alone restore
 // the later points. It compares recipients by their method String, which all of age's public keys
 // have. It cannot detect a change between two recipients of a type without that method.
+//
+// The post-quantum keys that age-keygen 1.4.0 makes add 1,659 bytes to each object, and cannot be
+// listed together with classic keys.
 func WithRecipients(recipients ...age.Recipient) Option {
 	return func(c *config) { c.recipients = append(c.recipients, recipients...) }
 }

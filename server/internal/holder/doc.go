@@ -20,4 +20,9 @@
 // makes a list of system calls that Start has prepared, and uses only registers.
 //
 // The holder needs Linux 5.9, on amd64 or arm64, and no privilege.
+//
+// It does not help if the replica dumps core, which can keep the sockets open for seconds, or if a
+// container's init dies. gdb misses breakpoints if it starts the replica. Before Linux 5.16, a
+// seccomp filter that kills the holder kills the replica too; that follows from the kernel's
+// source, and is untested.
 package holder
