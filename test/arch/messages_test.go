@@ -40,7 +40,7 @@ func f(in *incarnation, level slog.Level, why error) error {
 }
 `
 	const logs = "| `a line`<br>`another line`<br>`a rare line`<br>`another rare line`<br>`it is late` | x |\n"
-	const errs = "| `was late`<br>`it is late` | [Late](../operations/runbooks/late.md) |\n"
+	const errs = "| `was late`<br>`it is late` | [Late](../runbooks/late.md) |\n"
 	for _, c := range []struct {
 		name, code, logs, errs string
 		reported               int
@@ -57,12 +57,12 @@ func f(in *incarnation, level slog.Level, why error) error {
 		{"unreachable runbook", code, logs, strings.ReplaceAll(errs, "late.md", "other.md"), 1},
 	} {
 		tree := fstest.MapFS{
-			"replica/a.go":                     {Data: []byte(c.code)},
-			"replica/a_test.go":                {Data: []byte("package replica\nconst s = `only in a test`\n")},
-			"charts/a/templates/a.yaml":        {Data: []byte(`{{ fail "the chart refuses" }}`)},
-			logPage:                            {Data: []byte(c.logs)},
-			errorPage:                          {Data: []byte(c.errs)},
-			"docs/operations/runbooks/late.md": {},
+			"replica/a.go":              {Data: []byte(c.code)},
+			"replica/a_test.go":         {Data: []byte("package replica\nconst s = `only in a test`\n")},
+			"charts/a/templates/a.yaml": {Data: []byte(`{{ fail "the chart refuses" }}`)},
+			logPage:                     {Data: []byte(c.logs)},
+			errorPage:                   {Data: []byte(c.errs)},
+			"docs/runbooks/late.md":     {},
 		}
 		if got := checkMessages(t, tree); len(got) != c.reported {
 			t.Errorf("%s: %d reported, want %d: %q", c.name, len(got), c.reported, got)
@@ -95,7 +95,7 @@ func checkMessages(t *testing.T, fsys fs.FS) (found []string) {
 			}
 		}
 	}
-	for _, runbook := range glob(t, fsys, "docs/operations/runbooks/*.md") {
+	for _, runbook := range glob(t, fsys, "docs/runbooks/*.md") {
 		if !strings.Contains(links, "/runbooks/"+path.Base(runbook)) {
 			found = append(found, "no error and no log message leads to "+runbook)
 		}

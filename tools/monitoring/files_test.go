@@ -5,6 +5,8 @@ import (
 	"errors"
 	"log/slog"
 	"os"
+	"regexp"
+	"slices"
 	"strings"
 	"testing"
 
@@ -61,10 +63,31 @@ func queries(t *testing.T) map[string][]string {
 func TestAlertRunbooksExist(t *testing.T) {
 	t.Parallel()
 	for _, r := range alerts(t) {
-		if _, err := os.ReadFile("../../" + r.Annotations["runbook"]); err != nil {
+		file, anchor, hasAnchor := strings.Cut(r.Annotations["runbook"], "#")
+		page, err := os.ReadFile("../../" + file)
+		if err != nil {
 			t.Errorf("%s: read runbook: %v", r.Alert, err)
+			continue
+		}
+		if hasAnchor && !slices.Contains(anchors(string(page)), anchor) {
+			t.Errorf("%s: %s has no section #%s", r.Alert, file, anchor)
 		}
 	}
+}
+
+var (
+	heading     = regexp.MustCompile(`(?m)^#+ (.+)$`)
+	punctuation = regexp.MustCompile(`[^\w -]`)
+)
+
+// anchors returns the IDs that GitHub gives to the headings of a page.
+func anchors(page string) []string {
+	var ids []string
+	for _, match := range heading.FindAllStringSubmatch(page, -1) {
+		words := punctuation.ReplaceAllString(strings.ToLower(match[1]), "")
+		ids = append(ids, strings.ReplaceAll(words, " ", "-"))
+	}
+	return ids
 }
 
 // A query that lists the labels to keep merges the deployments that differ in any other label.

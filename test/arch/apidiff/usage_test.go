@@ -15,7 +15,7 @@ const root = "../../../"
 
 // userMaterial lists the files and directories from which users copy code.
 var userMaterial = []string{"README.md", "docs/quickstart.md", "docs/tutorial.md", "docs/guides", "docs/operations",
-	"examples", "cmd/understudyctl/internal/scaffold/_template"}
+	"docs/runbooks", "examples", "cmd/understudyctl/internal/scaffold/_template"}
 
 // withoutAPI lists the names of the directories that hold no public package.
 var withoutAPI = []string{".git", "bench", "cmd", "examples", "internal", "test", "testdata", "tools"}

@@ -52,20 +52,23 @@ var incidents = map[string]func(*incident){
 
 // runbookCommands returns the lines of all shell blocks, and all inline commands with arguments.
 func runbookCommands(t *testing.T) (commands []string) {
-	const docs = "../../../docs/operations/"
+	const docs = "../../../docs/"
 	files, _ := filepath.Glob(docs + "runbooks/*.md")
 	// The commands of these pages depend on each other. make suite NAME=disaster runs those of the
-	// first two, and make suite NAME=kubernetes those of the last.
+	// first, and make suite NAME=kubernetes those of the second.
 	files = slices.DeleteFunc(files, func(file string) bool {
-		return slices.Contains([]string{"bad-call.md", "roll-back.md", "rollout.md"}, filepath.Base(file))
+		return slices.Contains([]string{"bad-call.md", "rollout.md"}, filepath.Base(file))
 	})
 	pattern := regexp.MustCompile("(?s)```sh\n(.*?)```|`((?:understudyctl|etcdctl|etcdutl) [^` ]+ [^`]+)`")
-	for _, file := range append(files, docs+"backup.md", docs+"tls.md") {
-		text, err := os.ReadFile(file)
+	for _, file := range append(files, docs+"operations/backup.md", docs+"operations/tls.md") {
+		page, err := os.ReadFile(file)
 		if err != nil {
 			t.Fatal(err)
 		}
-		for _, match := range pattern.FindAllStringSubmatch(string(text), -1) {
+
+		// The section on the archive, which ends backup.md, needs a bucket and the user's program.
+		text, _, _ := strings.Cut(string(page), "\n## Back up continuously\n")
+		for _, match := range pattern.FindAllStringSubmatch(text, -1) {
 			if strings.Contains(match[1], "openssl req") { // its lines depend on each other
 				commands = append(commands, match[1])
 				continue

@@ -10,9 +10,9 @@ import (
 )
 
 // runbookDir is relative to this package, in which the suite starts.
-const runbookDir = "../../../../docs/operations/runbooks/"
+const runbookDir = "../../../../docs/runbooks/"
 
-// A runbookStep is the position of a command in bad-call.md, followed by roll-back.md.
+// A runbookStep is the position of a command in bad-call.md.
 type runbookStep int
 
 const (
@@ -44,13 +44,9 @@ type runbook struct {
 var shellBlock = regexp.MustCompile("(?s)```sh\n(.*?)```")
 
 func readRunbook() (*runbook, error) {
-	var text []byte
-	for _, name := range []string{"bad-call.md", "roll-back.md"} {
-		page, err := os.ReadFile(runbookDir + name)
-		if err != nil {
-			return nil, err
-		}
-		text = append(text, page...)
+	text, err := os.ReadFile(runbookDir + "bad-call.md")
+	if err != nil {
+		return nil, err
 	}
 
 	r := new(runbook)
