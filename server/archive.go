@@ -20,7 +20,7 @@ import (
 //
 // Without this option that setting is an error, and the program links no S3 client. Neither does it
 // with [archive.OpenDir]. The option has no effect unless -archive is set. A setting of [Config]
-// overrides the corresponding one of opts. See docs/operations/archive.md.
+// overrides the corresponding one of opts. See docs/operations/backup.md.
 func WithArchive(open func(location string) (archive.Store, error), opts ...archive.Option) Option {
 	return newOption(func(o *options) {
 		o.openArchive = open

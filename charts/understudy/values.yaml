@@ -5,7 +5,7 @@
 service: ""
 
 # Your program, which calls server.Main, as the entry point, and understudyctl at /understudyctl.
-# env can hold further settings of docs/guides/server.md.
+# env can hold further settings of docs/operations/deploy.md.
 image: ""
 args: []
 env: []
@@ -24,10 +24,10 @@ replicas: 3
 
 # With RollingUpdate, Kubernetes replaces the pods after a change, and helm upgrade fails if that
 # would stop a ready pod while another one is unready. With OnDelete, you delete the pods yourself,
-# and the chart checks nothing. See docs/operations/runbooks/rollout.md.
+# and the chart checks nothing. See docs/runbooks/rollout.md.
 updateStrategy: RollingUpdate
 
-# New groups reply without waiting for their slowest backup; see docs/operations/placement.md. For a
+# New groups reply without waiting for their slowest backup; see docs/operations/availability.md. For a
 # group that exists, also run understudyctl set-quorum-commit. It needs journal.enabled.
 quorumCommit: false
 
@@ -104,7 +104,7 @@ backup:
   keep: 24
 
 # If url is set, such as s3://acme/prod, the replicas continuously upload their log. It needs the
-# journal, and server.WithArchive in your program. See docs/operations/archive.md.
+# journal, and server.WithArchive in your program. See docs/operations/backup.md.
 archive:
   url: ""
   # How far back a restore can reach, such as 168h. By default nothing is deleted.

@@ -108,7 +108,7 @@ func (r rollout) expectRefusal(values string) {
 // follow runs the runbook's command block that contains text, with the given variables.
 func (r rollout) follow(text string, variables ...string) {
 	r.t.Helper()
-	page, err := os.ReadFile("../../docs/operations/runbooks/rollout.md")
+	page, err := os.ReadFile("../../docs/runbooks/rollout.md")
 	r.check(err)
 	for _, block := range regexp.MustCompile("(?s)```sh\n(.*?)```").FindAllStringSubmatch(string(page), -1) {
 		if strings.Contains(block[1], text) {

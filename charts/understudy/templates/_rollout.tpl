@@ -31,7 +31,7 @@ returns nothing, so nothing is checked.
 {{- /* A group that cannot write has nothing to lose, and the upgrade may be its repair. */}}
 {{- if and $stopped (ge $ready (include "understudy.minReady" (merge (dict "live" $live) .) | int)) }}
   {{- fail (print $unready " is not ready, and this upgrade would also stop " $stopped "; repair " $unready " first, "
-    "or add --set updateStrategy=OnDelete and replace the pods yourself, as in docs/operations/runbooks/rollout.md") }}
+    "or add --set updateStrategy=OnDelete and replace the pods yourself, as in docs/runbooks/rollout.md") }}
 {{- end }}
 {{- end }}
 

@@ -75,7 +75,7 @@ func (c *rollbackTest) bumpRevision() {
 	}
 }
 
-// confirmRecord performs the operator's step in docs/operations/runbooks/etcd-lost.md: it removes
+// confirmRecord performs the operator's step in docs/runbooks/etcd-lost.md: it removes
 // the named replicas from the in-sync set and sets InSyncRevision higher than any revision before.
 func (c *rollbackTest) confirmRecord(remove ...string) {
 	c.bumpRevision()

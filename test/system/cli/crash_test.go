@@ -118,7 +118,7 @@ func superviseBank(t *testing.T, etcd string) *atomic.Int64 {
 
 // crashLoopCommands returns the commands with which the runbook finds and discards a fatal task.
 func crashLoopCommands(t *testing.T) (find, discard string) {
-	text, err := os.ReadFile("../../../docs/operations/runbooks/crash-loop.md")
+	text, err := os.ReadFile("../../../docs/runbooks/crash-loop.md")
 	if err != nil {
 		t.Fatal(err)
 	}

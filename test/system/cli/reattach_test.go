@@ -12,7 +12,7 @@ import (
 	"github.com/understudy-rpc/understudy/election"
 )
 
-// TestReattach runs the reattach commands of docs/operations/runbooks/etcd-lost.md.
+// TestReattach runs the reattach commands of docs/runbooks/etcd-lost.md.
 func TestReattach(t *testing.T) {
 	env := newTestEnv(t)
 	env.setEnv()
