@@ -5,7 +5,7 @@
 service: ""
 
 # Your program, which calls server.Main, as the entry point, and understudyctl at /understudyctl.
-# env can hold further settings of docs/operations/deploy.md.
+# env can hold further settings of docs/reference/flags.md.
 image: ""
 args: []
 env: []
@@ -49,7 +49,8 @@ journal:
   storageClassName: ""
 
 # The state quota is about a fifth of the memory limit; see docs/operations/sizing.md. Set no CPU
-# limit: half a second of throttling looks like a failure.
+# limit: half a second of throttling looks like a failure. Request as much memory as the limit, so
+# that the pod does not depend on memory that the node may reclaim.
 resources:
   requests:
     cpu: "1"
