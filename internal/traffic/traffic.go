@@ -7,6 +7,46 @@
 //
 // A silent connection may still lead to a peer that is only overloaded. The kernel knows whether
 // the peer's host answers; see [Meter.HostAnswers].
+//
+// # Slow links
+//
+// Bulk data never renews a lease or acknowledges an entry. It prevents these reactions to silence:
+//
+//   - Between a client and a replica, it prevents a reconnection, a report that the primary is
+//     unreachable, and a witness in a pre-vote.
+//   - From a client, it keeps the primary from aborting its streams because a tick is overdue, and
+//     a backup from closing its session stream as stalled.
+//   - From the primary to a client, it keeps the stream of a full reply queue open for up to 30 s.
+//   - Between replicas, it prevents the heartbeat timeout, and the timeouts of Fetch and Prepare.
+//     It also prevents an eviction for a nearly full log, unless another backup has acknowledged
+//     those entries.
+//
+// Only the receiver can observe the data, because a socket also accepts writes to a dead
+// connection. It notifies the sender with the field receiving.
+//
+// # Limits
+//
+// Links are tested from 1 Mbit/s, with the flow-control windows of interceptor.ServerOptions.
+//
+//   - A connection that gets less than about 0.3 Mbit/s may count as dead during a transfer, which
+//     then starts again.
+//   - An entry replica forwards the streams and large requests of each principal on a separate
+//     connection, up to 32, and each needs that rate. Ten requests of 256 KiB on 1 Mbit/s can cause
+//     evictions, and their calls can fail with Unknown or Unavailable.
+//   - The library's client sends a write to every replica. With three, an upload takes three times
+//     as long as a stock client's.
+//   - A client may have to resend a multiplexed request that spends more than 200 ms in transit,
+//     once. If it reconnects during an upload, it may send the request twice more.
+//   - A client reconnects if multiplexed replies fill the window of its session stream during a
+//     slow upload, because the primary cannot report the progress. At an entry replica, that window
+//     has 64 KiB. An upload may also start again if a proxy gives each RPC its own connection.
+//   - If a client's requests reach a backup later than the primary, each message of its read-only
+//     streams waits for a round trip to the backups, for 1 s at a time.
+//   - A client does not notice a connection that becomes half-open between the header of a session
+//     stream and its welcome. Its calls can time out until the primary hands over.
+//   - The detection of a hung primary begins once the data in its sockets has arrived. Below
+//     Stable, it can also wait until the upload of the only client has reached the backups.
+//   - The primary evicts a backup whose link is slower than the writes when the log is nearly full.
 package traffic
 
 import (

@@ -21,6 +21,7 @@ spec:
   {{- with $values.tolerations }}
   tolerations: {{ toJson . }}
   {{- end }}
+  # Replicas must fail independently, so each needs a node of its own.
   affinity:
     podAntiAffinity:
       requiredDuringSchedulingIgnoredDuringExecution:

@@ -40,6 +40,7 @@ func HasGraceLeft(lease *pb.Timer) bool {
 
 // Extension returns the time to which to extend a lease that is due at nowUs, or 0 if it must fire.
 // onlySteps reports that no grace period contributes to that time. steps must be in order.
+// A grace period that is over before the lease is due does not count.
 func Extension(lease *pb.Timer, outages []*Outage, steps []*Step, nowUs int64) (dueUs int64, onlySteps bool) {
 	// Shift the whole term by the steps since the lease was set, so that it keeps its length.
 	setUs := afterSteps(lease.GetSetUs(), steps)

@@ -35,6 +35,10 @@ type Sample struct {
 // Outages finds a group's outages and steps in a series of samples. The primary takes the samples,
 // and reports the result to its backups, so that a successor continues the series.
 //
+// It needs neither the cause of an outage nor entries of its own. The report also keeps a handover
+// from ending a grace period. A length is known if the primary or an in-sync backup keeps running,
+// and may be too long by a failure timeout.
+//
 // The zero value has no sample. Outages is not safe for concurrent use.
 type Outages struct {
 	sampleAt time.Duration // of the last sample
@@ -84,6 +88,7 @@ func (o *Outages) Observe(s *Sample, timeout time.Duration) {
 }
 
 // findStep records a step if the group's time has advanced by more than the elapsed time.
+// A successor mistakes the latency of a heartbeat for a step, which only makes leases longer.
 func (o *Outages) findStep(s *Sample) {
 	tolerance := maxDrift
 	if o.isNewEpoch { // any gain may be a difference between two wall clocks

@@ -24,6 +24,12 @@
 // With quorum commit, it does none of that for a thin link, which carries less than the group
 // writes, as long as replies and the floor can do without that peer. It evicts or drops the peer.
 //
+// Two equal thin links do not keep their backups level, because each acknowledges only whole
+// batches of a burst. One of them can thus be evicted, and with three replicas the floor protects
+// the other. A joiner whose link almost carries the writes can pass its probation. Calls then wait
+// once for its lag, for up to 1 s while both rates are steady. A link that carries a client's whole
+// retry buffer within 0.5 s never lags enough for an eviction, so that client waits.
+//
 // # A slow primary
 //
 // The primary is one end of every link that it measures, so it cannot tell that it is the slow one.
