@@ -1,6 +1,6 @@
 // Package orderstate implements the replication protocol as pure state machines: FIG. 7 to 10 of
 // the patent, plus takeover. It ensures that replicas execute messages at most once, in the same
-// order and without silent loss. See docs/internals/protocol.md for the specification.
+// order and without silent loss. See docs/internals/replication.md for the specification.
 //
 // Unstable: this serves Understudy's own packages and tests, and may change in any release.
 //

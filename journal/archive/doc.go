@@ -17,7 +17,7 @@
 // state. If not, it reports that and uploads a base; see [WithAuditInterval].
 //
 // The objects contain whole requests and the group's secret; see [WithRecipients].
-// docs/internals/archive.md describes the format.
+// docs/internals/storage.md describes the format.
 //
 // # Reading the code
 //

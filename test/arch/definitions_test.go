@@ -18,11 +18,17 @@ import (
 
 // The pages that define rules, terms and timeouts.
 const (
-	protocolPage = "docs/internals/protocol.md"
-	featurePages = "docs/internals/protocol/*.md"
+	protocolPage = "docs/internals/replication.md"
 	glossaryPage = "docs/concepts/glossary.md"
 	timeoutsPage = "docs/reference/limits-and-timeouts.md"
 )
+
+// rulePages lists the pages that define rules: protocolPage, and those that it lists.
+var rulePages = []string{
+	protocolPage, "docs/internals/failover.md", "docs/internals/execution.md", "docs/internals/recovery.md",
+	"docs/internals/side-effects.md", "docs/internals/streams.md", "docs/internals/timers.md",
+	"docs/internals/shards.md", "docs/internals/load.md",
+}
 
 // terms lists the project's terms, which the glossary must define.
 var terms = []string{
@@ -83,7 +89,7 @@ func checkDefinitions(t *testing.T, fsys fs.FS, terms []string) (found []string)
 	t.Helper()
 	defined := map[string]bool{}
 	protocol := ""
-	for _, page := range glob(t, fsys, protocolPage, featurePages) {
+	for _, page := range glob(t, fsys, rulePages...) {
 		maps.Copy(defined, anchors(t, fsys, page))
 		protocol += strings.ToLower(readFile(t, fsys, page))
 	}

@@ -297,7 +297,7 @@ func checkInternalNames(t *testing.T, fsys fs.FS) (found []string) {
 			}
 		}
 	}
-	for _, page := range glob(t, fsys, "docs/internals/*.md", featurePages) {
+	for _, page := range glob(t, fsys, "docs/internals/*.md") {
 		doc := readFile(t, fsys, page)
 		for _, m := range qualifiedName.FindAllStringSubmatch(doc, -1) {
 			if ext := path.Ext(m[1]); ext != ".go" && ext != ".md" && !declared[m[1]] {

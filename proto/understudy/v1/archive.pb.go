@@ -21,7 +21,7 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// ArchiveObject is the content of an object in an archive. See docs/internals/archive.md.
+// ArchiveObject is the content of an object in an archive. See docs/internals/storage.md.
 type ArchiveObject struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name under which it was uploaded. Readers rely on names, so they refuse a renamed object.

@@ -34,7 +34,7 @@ func TestTooManyPrincipalsOnASlowLinkLoseNothing(t *testing.T) {
 				limitPeers(c, simnet.Mbit)
 				first := addForEachPrincipal(c, 1, tc.principals, tc.size)
 				if !slices.ContainsFunc(first, isFailure) {
-					t.Error("no call has failed; delete the limit from docs/internals/protocol.md")
+					t.Error("no call has failed; delete the limit from package traffic")
 				}
 
 				limitPeers(c, 0)

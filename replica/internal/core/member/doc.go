@@ -17,7 +17,7 @@
 // # Terms
 //
 // These supplement docs/concepts/glossary.md. A comment that names a rule, such as "the fencing
-// rule", refers to docs/internals/protocol.md and the pages that it lists.
+// rule", refers to docs/internals/replication.md and the pages that it lists.
 //
 //   - The epoch start is the first order number that an epoch's primary assigns. It supersedes the
 //     entries of older epochs from there on. Prepare is the request with which a takeover fences a

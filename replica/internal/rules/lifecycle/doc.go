@@ -13,7 +13,7 @@
 // # Terms
 //
 // Package record defines the group's record, registrations and eligibility. The named rules are in
-// docs/internals/protocol.md, and all other terms in docs/concepts/glossary.md.
+// docs/internals/failover.md and recovery.md, and all other terms in docs/concepts/glossary.md.
 //
 // A replica joins by copying the state of a running replica. It recovers by restoring its own
 // journal, which lets it take the place in the in-sync set of the incarnation that wrote it.

@@ -137,7 +137,7 @@ func TestStart(t *testing.T) {
 	}
 }
 
-// The cases follow the table in docs/internals/protocol.md.
+// The cases follow the table in docs/internals/failover.md.
 func TestPreVote(t *testing.T) {
 	const late = time.Minute
 	majority := Poll{alive(c)}

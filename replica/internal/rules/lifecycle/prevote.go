@@ -55,7 +55,7 @@ const (
 // Witnessed and Unopposed permit the election, and Pending means to keep waiting. TimedOut means
 // that a live primary has had time to evict the candidate. outnumbersPrimary means that the
 // candidate and its witnesses reach MinInSync, while the other members do not. The table in
-// docs/internals/protocol.md lists the cases.
+// docs/internals/failover.md lists the cases.
 func (v PreVote) Verdict() Verdict {
 	// The primary's name is registered by the primary itself, by a process that has replaced it, or
 	// by none.
