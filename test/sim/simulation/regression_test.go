@@ -107,7 +107,7 @@ var requiredEvents = map[string]string{
 	"archive-outlives-a-new-key.json":        auditLogged,
 }
 
-// TestRegressions runs the saved plans that have found bugs. README.md describes each.
+// TestRegressions runs the saved plans that have found bugs. Each is named after its situation.
 func TestRegressions(t *testing.T) {
 	files, err := filepath.Glob("testdata/*.json")
 	if err != nil || len(files) == 0 {
