@@ -7,7 +7,8 @@ import (
 
 // A delay is a time in which calls of one method wait for a key, and none of them gets it. A call
 // acquires all its keys at once, so each of them is delayed, even one that is free. A delay
-// continues between the attempts of a client that times out and retries.
+// continues between the attempts of a client that times out and retries. Due timers count as calls,
+// and so do waits for a concurrency limit.
 //
 // Any such call may be the renewal of a lease, so package fire treats a delay as an outage of the
 // leases that the key covers.
