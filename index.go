@@ -17,6 +17,10 @@ import (
 // updates it with every commit. A release can therefore add or remove an index without a backfill.
 // If an index that the primary lacks takes the state above a replica's state quota, that replica
 // does not become ready.
+//
+// That check applies only in a rolling upgrade, where understudyctl status names the index. An
+// index keeps the fields and the key of every row in memory. Building it delays a start, a state
+// transfer, and the takeover of a cold passive backup.
 type Index[V proto.Message] struct {
 	declaration
 	table *Table[V]
