@@ -50,6 +50,12 @@ func NewMigration(name string) *Migration {
 // side effects, because it runs again if its batch of up to 256 rows does not commit. If f fails,
 // panics or takes 10 s for a row, the batch is rolled back and retried until it succeeds, for
 // example under a corrected release. replica.Status reports the error.
+//
+// If f kills the process, for example by a stack overflow, it kills each new primary in turn. It
+// runs only while replica.WithMinInSync replicas are in-sync, so by default one copy survives.
+//
+// To convert or drop a [Topic], migrate Table values with the names of its two tables. The rows of
+// the second are understudy.v1.TopicCounter.
 func (t *Table[V]) Migrate(m *Migration, f func(ctx context.Context, key Path, value V) error) Declaration {
 	return declaration(func(c *tables.Catalog) error {
 		if m == nil || f == nil {
@@ -71,7 +77,8 @@ func (m *Migration) Finished() Declaration {
 	return declaration(func(c *tables.Catalog) error { c.AddMigration(m.name).Finished = true; return nil })
 }
 
-// Started reports whether m has started. It changes between calls, never during a unary one.
+// Started reports whether m has started. It changes between calls, never during a unary one. The
+// change wakes the calls that have read it before [RetryOnChange].
 func (m *Migration) Started(ctx context.Context) bool {
 	started, _ := m.progress(ctx)
 	return started
