@@ -19,6 +19,18 @@ import (
 //
 // Interceptors that precede Understudy's see one canceled call, which is not sent. They do not see
 // the deliveries from the outbox, which have the context values of that call.
+//
+// A one-way call has at most 1 MiB. Its call options do not apply, not even those of
+// grpc.WithDefaultCallOptions, and it fails with FailedPrecondition if it has the metadata
+// "authorization". Send a token with grpc.WithPerRPCCredentials. Of several connections to one
+// service, the first delivers the outbox.
+//
+// To ignore a one-way call, its handler should return an empty message. understudy.ErrEmptyReply
+// also counts as a delivery, but it ends its batch, so the later calls are sent again.
+//
+// The called groups must have different names. A new primary must reach a sharded service once
+// before it accepts one-way calls for it. Every shard needs the same callees, because a move to one
+// that lacks a callee is refused.
 func WithCallees(conns ...*grpc.ClientConn) Option {
 	return func(c *config) {
 		for _, conn := range conns {

@@ -30,8 +30,22 @@ import (
 // mirror and an export read the results of calls from the log, so they connect to nothing.
 //
 // A call must have a handler's context, or it fails with FailedPrecondition. A Callee is safe for
-// concurrent use, but serves only one Run at a time. See docs/guides/nested-calls.md, which also
+// concurrent use, but serves only one Run at a time. See docs/guides/other-groups.md, which also
 // shows how to call a service with another store or CA.
+//
+// A call returns Unknown if it has no deadline and its reply takes over 10 s, or if the calling
+// group has had no primary for 30 s, so that its session has expired. It also does if a new
+// primary's retry is rejected or cannot be sent, because the former primary's attempt may still
+// arrive. A new call that the service refuses with Unavailable, for lack of replicas, is never
+// executed. The response metadata "authorization" does not reach the handler.
+//
+// understudy.Now does not advance during a call. A handler with one nested write takes nine network
+// hops, and each further sequential write adds five. A nested read also costs a round trip to the
+// called group's backups.
+//
+// Two groups fail over together as fast as one only if each has three or more replicas, and a
+// replica.WithMinInSync of at least 2. Below understudy.Stable, a group may still wait 1.1 s for a
+// missing request.
 type Callee struct {
 	service string
 	options []client.Option

@@ -128,20 +128,13 @@ var register func(grpc.ServiceRegistrar)
 var registerV1, registerV2 func(grpc.ServiceRegistrar)
 
 // The bank example.
-type bankService struct {
-	accounts pb.Client
-	Register func(grpc.ServiceRegistrar)
-	Tables   func() []understudy.Declaration
-}
+type bankService struct{ accounts pb.Client }
 
 func (bank) register(grpc.ServiceRegistrar) {}
 
 var (
-	NewAccounts    func(ledger, notifier grpc.ClientConnInterface) bankService
-	NewLedger      func(accounts grpc.ClientConnInterface) bankService
 	isCaller       func(ctx context.Context, principal string) bool
 	l              bankService
-	notifier       *grpc.ClientConn
 	payer, posting *pb.Message
 	tokenSource    credentials.PerRPCCredentials
 )
