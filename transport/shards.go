@@ -33,6 +33,11 @@ import (
 // FailedPrecondition.
 //
 // A call with keys needs no option, and is always executed by the group that owns them.
+//
+// To retry writing calls to all groups with an idempotency key, keep the list of groups. With
+// another list, a group that has the key returns InvalidArgument, and the others run the call. A
+// handler should scan before any side effect or nested call, because a later failure can be
+// Unknown.
 func CallGroup(name string) grpc.CallOption { return groupOption{scope: slot.Scope(name)} }
 
 type groupOption struct {

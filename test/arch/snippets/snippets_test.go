@@ -30,11 +30,10 @@ const (
 // locals has the variables that a page's statements use in place of a package or a type of the
 // same name.
 var locals = map[string]string{
-	"collections.md": "var client pb.Client",
-	"go-clients.md":  "var bank pb.Client",
-	"overload.md":    "var bank pb.Client",
-	"shards.md":      "var client pb.Client",
-	"timers.md":      "var scheduler pb.Client",
+	"go-clients.md": "var bank pb.Client",
+	"overload.md":   "var bank pb.Client",
+	"shards.md":     "var client pb.Client",
+	"timers.md":     "var scheduler pb.Client",
 }
 
 // executed has the directory of an example for each page whose blocks are excerpts of it. The

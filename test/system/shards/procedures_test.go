@@ -18,7 +18,7 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// TestProcedures runs the commands of docs/operations/shards.md and of its runbook.
+// TestProcedures runs the commands of docs/guides/shards.md and of its runbook.
 func TestProcedures(t *testing.T) {
 	c := newDeployment(t)
 	c.startGroups("bank.s1", "bank.s2")
