@@ -47,7 +47,7 @@ func TestPruningDeletesOnlyFromNamedHistories(t *testing.T) {
 			d.expectError(err, "no table 'typo' of the service 'SERVICE'")
 			d.expect(counts, "1|1")
 
-			statement := documentedSQL(t, "operations/mirror.md", "Prune the history")
+			statement := documentedSQL(t, "guides/mirror.md", "Prune the history")
 			d.expect(strings.ReplaceAll(statement, "exchange", "SERVICE"), "3")
 			d.expect(counts, "1|0")
 		})
