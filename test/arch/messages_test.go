@@ -14,8 +14,11 @@ import (
 	"testing/fstest"
 )
 
-// The pages that lead from a log message or an error to a runbook.
-const logPage, errorPage = "docs/reference/log-messages.md", "docs/reference/errors.md"
+// messagesPage leads from an error or a log message to a runbook.
+const messagesPage = "docs/reference/messages.md"
+
+// The columns of its table, counted from 1.
+const errorColumn, logColumn = 1, 2
 
 func TestDocumentedMessagesExistAndReachEveryRunbook(t *testing.T) {
 	t.Parallel()
@@ -39,8 +42,8 @@ func f(in *incarnation, level slog.Level, why error) error {
 	return status.Errorf(codes.Internal, "understudy: %s was "+"late: do this", why)
 }
 `
-	const logs = "| `a line`<br>`another line`<br>`a rare line`<br>`another rare line`<br>`it is late` | x |\n"
-	const errs = "| `was late`<br>`it is late` | [Late](../runbooks/late.md) |\n"
+	const logs = "| | `a line`<br>`another line`<br>`a rare line`<br>`another rare line`<br>`it is late` | x |\n"
+	const errs = "| `was late`<br>`it is late` | | [Late](../runbooks/late.md) |\n"
 	for _, c := range []struct {
 		name, code, logs, errs string
 		reported               int
@@ -48,8 +51,8 @@ func f(in *incarnation, level slog.Level, why error) error {
 		{"every row is current", code, logs, errs, 0},
 		{"reworded log message", strings.ReplaceAll(code, "a rare line", "a rare event"), logs, errs, 1},
 		{"reworded error", strings.ReplaceAll(code, "late: do", "slow: do"), logs, errs, 1},
-		{"error listed as a log message", code, logs + "| `was late` | x |\n", errs, 1},
-		{"message below Warn", code, logs + "| `chat` | x |\n", errs, 1},
+		{"error listed as a log message", code, logs + "| | `was late` | x |\n", errs, 1},
+		{"message below Warn", code, logs + "| | `chat` | x |\n", errs, 1},
 		{"error only in a comment", code, logs, errs + "| `is a comment` | x |\n", 1},
 		{"error of the chart", code, logs, errs + "| `chart refuses` | x |\n", 0},
 		{"error only in a test", code, logs, errs + "| `only in a test` | x |\n", 1},
@@ -60,8 +63,7 @@ func f(in *incarnation, level slog.Level, why error) error {
 			"replica/a.go":              {Data: []byte(c.code)},
 			"replica/a_test.go":         {Data: []byte("package replica\nconst s = `only in a test`\n")},
 			"charts/a/templates/a.yaml": {Data: []byte(`{{ fail "the chart refuses" }}`)},
-			logPage:                     {Data: []byte(c.logs)},
-			errorPage:                   {Data: []byte(c.errs)},
+			messagesPage:                {Data: []byte(c.logs + c.errs)},
 			"docs/runbooks/late.md":     {},
 		}
 		if got := checkMessages(t, tree); len(got) != c.reported {
@@ -70,7 +72,7 @@ func f(in *incarnation, level slog.Level, why error) error {
 	}
 }
 
-// checkMessages reports rows of the two pages that quote a message that the library lacks, log
+// checkMessages reports rows of messagesPage that quote a message that the library lacks, log
 // messages that users cannot search for, and runbooks to which no row leads.
 func checkMessages(t *testing.T, fsys fs.FS) (found []string) {
 	t.Helper()
@@ -85,18 +87,16 @@ func checkMessages(t *testing.T, fsys fs.FS) (found []string) {
 		errs = append(errs, readFile(t, fsys, template))
 	}
 
-	links := ""
-	for page, messages := range map[string][]string{logPage: warnings, errorPage: errs} {
-		doc := readFile(t, fsys, page)
-		links += doc
-		for _, part := range tableKeys(doc) {
+	doc := readFile(t, fsys, messagesPage)
+	for column, messages := range map[int][]string{errorColumn: errs, logColumn: warnings} {
+		for _, part := range codeSpans(doc, column) {
 			if !slices.ContainsFunc(messages, func(m string) bool { return strings.Contains(m, part) }) {
-				found = append(found, page+" quotes `"+part+"`, which is not in the code")
+				found = append(found, messagesPage+" quotes `"+part+"`, which is not in the code")
 			}
 		}
 	}
 	for _, runbook := range glob(t, fsys, "docs/runbooks/*.md") {
-		if !strings.Contains(links, "/runbooks/"+path.Base(runbook)) {
+		if !strings.Contains(doc, "/runbooks/"+path.Base(runbook)) {
 			found = append(found, "no error and no log message leads to "+runbook)
 		}
 	}
@@ -222,11 +222,11 @@ func concatLiterals(n ast.Node) (string, bool) {
 
 var quoted = regexp.MustCompile("`([^`]+)`")
 
-// tableKeys returns the code spans in the first column of a document's tables.
-func tableKeys(doc string) (all []string) {
+// codeSpans returns the code spans in one column of a document's tables.
+func codeSpans(doc string, column int) (all []string) {
 	for line := range strings.Lines(doc) {
-		if cells := strings.Split(line, "|"); len(cells) > 2 {
-			for _, m := range quoted.FindAllStringSubmatch(cells[1], -1) {
+		if cells := strings.Split(line, "|"); len(cells) > column+1 {
+			for _, m := range quoted.FindAllStringSubmatch(cells[column], -1) {
 				all = append(all, m[1])
 			}
 		}
