@@ -16,7 +16,9 @@ type Backoff struct {
 
 // The longest delays between the attempts of a call.
 const (
-	maxRetryDelay       = 100 * time.Millisecond
+	maxRetryDelay = 100 * time.Millisecond
+	// maxCutOffRetryDelay applies while the client cannot connect to any replica. A new connection
+	// ends the delay.
 	maxCutOffRetryDelay = time.Second
 )
 

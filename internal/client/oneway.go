@@ -19,7 +19,8 @@ const (
 	maxOneWayBytes = 16 << 20
 	// maxOneWayWindow bounds one-way calls in flight.
 	maxOneWayWindow = 512
-	// firstSessionTimeout limits how long the first one-way calls wait for the client to connect.
+	// firstSessionTimeout limits how long the first one-way calls wait for the client to connect. A
+	// call waits for at most half of its remaining time, and is queued regardless.
 	firstSessionTimeout = time.Second
 	// executedRetryTimeout limits how long a one-way call that was executed delays the later ones,
 	// while the server refuses it the reply. Only the handler's result is still unknown then.

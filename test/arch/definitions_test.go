@@ -20,7 +20,7 @@ import (
 const (
 	protocolPage = "docs/internals/replication.md"
 	glossaryPage = "docs/concepts/glossary.md"
-	timeoutsPage = "docs/reference/limits-and-timeouts.md"
+	timeoutsPage = "docs/reference/limits.md"
 )
 
 // rulePages lists the pages that define rules: protocolPage, and those that it lists.

@@ -13,7 +13,8 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/wal"
 )
 
-// stopCheckpointTimeout limits the checkpoint of a graceful stop that has no deadline.
+// stopCheckpointTimeout limits the checkpoint of a graceful stop that has no deadline. The journal
+// then keeps its log.
 const stopCheckpointTimeout = 20 * time.Second
 
 // maxLeaveRounds limits how often a stopping replica starts again because its log has grown, or
