@@ -11,8 +11,26 @@ import (
 	"testing"
 )
 
-// probes lists the package's exported functions and methods. Each has a fallback in the table of
-// docs/reference/compatibility.md. The list may shrink, but must not grow.
+// probes lists the package's exported functions and methods. The list may shrink, but must not
+// grow. Each probe has a fallback, with this cost if the probe cannot find its target:
+//
+//   - The client's last invoker, the stats handlers, tap, compressor or credentials in the options,
+//     or an RPC's untagged context: calls are not multiplexed, and use more CPU.
+//   - The ClientConn of a resolver: one set of dial options serves only one connection.
+//   - The server's limits: Serve does not reject limits that are too low, and multiplexed calls are
+//     not checked against a limit that is unknown.
+//   - The server's forced codec: Serve does not reject an unsuitable codec, so calls fail later.
+//   - The server's interceptor chains, or the origin of a context's values: at a backup, stock
+//     clients' reads fail with FailedPrecondition if they need context values.
+//   - The stream interceptor chain, which it replaces: a library client's stream fails with
+//     FailedPrecondition if an interceptor before Understudy's wraps it.
+//   - The type of gRPC's own server stream: every stream looks wrapped, so streams may fail with
+//     FailedPrecondition.
+//   - The compressor of an RPC: a forwarded stream may lose the compressor that the server chose. A
+//     response that only compression makes too large may end its stream early.
+//   - A connection's flow-control window: clients may reconnect during slow uploads.
+//   - The text of a size error: the client cannot tell an oversized request or reply from another
+//     ResourceExhausted, and may retry it or report the wrong cause.
 var probes = []string{
 	"ClientConn", "ClientTransport", "ForcedCodec", "Inflow", "Interceptors", "IsFinalInvoker", "IsReceiveLimit",
 	"IsSendLimit", "IsWrapped", "MatchesLimit", "MatchesSize", "MayHaveUserValues", "OwnsConnection",

@@ -5,7 +5,8 @@
 // program can depend, so a change is compatible if it removes no line. The baselines of
 // golang.org/x/exp/cmd/apidiff are compiler output, which a reviewer could not read.
 //
-// The baseline omits the names that a doc comment marks as unstable; see docs/reference/api.md.
+// The baseline omits the names that a doc comment marks as unstable; see
+// docs/reference/compatibility.md.
 package main
 
 import (

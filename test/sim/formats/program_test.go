@@ -29,7 +29,7 @@ const (
 )
 
 const protocolRemedy = "this build would diverge from the released ones; undo the change, or apply it only to the " +
-	"entries of a new protocol (see docs/reference/compatibility.md)"
+	"entries of a new protocol (see docs/internals/storage.md)"
 
 // If this test fails, an upgrade would quarantine replicas or change their state. Fix the change,
 // and not the files.
