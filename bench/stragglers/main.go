@@ -7,7 +7,7 @@
 // the load of the machine does not affect the result. A hop takes 200 to 300 µs and a sync 1 ms.
 // The load is YCSB's workload A. Both systems serve gRPC over the same links.
 //
-// The standard output has the name=value lines that ../README.md describes. The standard error has
+// The standard output has the name=value lines of workload.Stragglers. The standard error has
 // the latencies of every trial.
 package main
 

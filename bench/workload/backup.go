@@ -36,6 +36,21 @@ type backupBench struct {
 
 // Backup compares groups with and without an archive, and prints name=value lines: the CPU time per
 // call, the time until an entry is uploaded, and the cost of uploading a large base.
+//
+// make bench NAME=backup starts SeaweedFS, and two groups of three replicas with disk.Sync, of
+// which one has an archive without encryption. 16 callers load them in alternating windows. Then a
+// single replica uploads a base of 1 GiB under the same load. Its checkpoint is incompressible
+// filler that occupies no memory. -archive selects another bucket or a directory.
+//
+// It prints these figures:
+//
+//   - cpu_x_no_backup: The replicas' CPU time per call, relative to the other group; the median of
+//     the rounds. It excludes the client and the S3 server.
+//   - upload_lag_p99_x_interval: The time from ordering an entry until it is uploaded, in intervals
+//     of 1 s. The primary is polled every 20 ms.
+//   - base_added_memory_mib: The replica's peak resident set size, less that of one without an
+//     archive. It includes the buffer of entries.
+//   - base_upload_lag_p99_x_interval: The lag while the base is uploaded.
 func Backup(args []string, out, errOut io.Writer) (err error) {
 	b := backupBench{out: out, progress: errOut}
 	if err := b.parse(args); err != nil {

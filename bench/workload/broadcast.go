@@ -22,7 +22,7 @@ const (
 	stallTimeout      = 2 * time.Minute // for filling the flow-control windows of all subscribers
 )
 
-// broadcast is one run of the broadcast benchmark. README.md defines its figures.
+// broadcast is one run of the broadcast benchmark.
 type broadcast struct {
 	subscribers, rounds int
 	window              time.Duration
@@ -32,6 +32,30 @@ type broadcast struct {
 }
 
 // Broadcast prints the cost of subscribers as name=value lines.
+//
+// make bench NAME=broadcast publishes events of 100 bytes to a Topic, whose subscribers use
+// Topic.Follow, in a group of three with no options. The plain gRPC server keeps the decoded events
+// in a ring, and wakes its subscribers through a channel. One client process runs the publishers
+// and the subscribers, on separate connections. It fails if a subscriber misses or repeats an
+// event. Two systems take turns, and each figure is the median of nine rounds.
+//
+// Each figure has this workload:
+//
+//   - cpu_x_plain_1000: CPU per delivery, relative to plain gRPC, for 1,000 subscribers on 100
+//     connections. The publisher waits until all have its event.
+//   - backup_cpu_share_1000: The two backups' part of that CPU time.
+//   - active_write_p99_ms, plain_active_write_p99_ms: One caller writes to another topic beside
+//     that load, which keeps the processors busy.
+//   - cpu_x_plain_100: CPU per delivery for 100 subscribers with a connection each.
+//   - write_p99_x_no_subscribers: One caller publishes to 1,000 subscribers whose flow-control
+//     windows are full, relative to a group without subscribers.
+//   - saturated_events_per_second: One subscriber receives the events of 256 callers, at 1 ms per
+//     hop. A window ends when it has all of them.
+//   - saturated_lag_p50_ms, saturated_lag_p99_ms: The time from the start of such a call until the
+//     subscriber has its event.
+//   - saturated_write_p99_ms: The time until the caller has its reply, for comparison.
+//
+// BENCHFLAGS='-only stalled' selects among the parts many, few, stalled and saturated.
 func Broadcast(args []string, out, errOut io.Writer) (err error) {
 	b := &broadcast{out: out, progress: errOut}
 	only := ""

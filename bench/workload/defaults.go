@@ -80,7 +80,12 @@ func (d *defaultsRun) parts() (parts []benchPart) {
 }
 
 // Defaults compares the CPU time and the throughput of the production setup with hashicorp/raft's.
-// It prints the name=value lines that README.md describes.
+// It prints these figures:
+//
+//   - cpu_us_LOAD, baseline_cpu_us_LOAD: CPU time in µs per call, of the client and all servers.
+//   - cpu_x_baseline_LOAD: The median of their ratios in each round.
+//   - ycsb_a_per_s, baseline_ycsb_a_per_s, ycsb_a_x_baseline: The throughput in YCSB A, and its
+//     ratio; also with b.
 func Defaults(args []string, out, errOut io.Writer) error {
 	d := &defaultsRun{out: out, progress: errOut}
 	var only string

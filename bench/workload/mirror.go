@@ -18,6 +18,29 @@ import (
 // time and lag, the size of its history, and the cost of its first filling and of a sum. The
 // program of the suite mirror does the work, because it already runs the exchange, the bucket and
 // the database.
+//
+// make bench NAME=mirror runs three replicas of the exchange, SeaweedFS, PostgreSQL and a mirror.
+// It measures the lag under eight traders that pause between orders, and the CPU time under 32
+// callers that do not. It then adds a million rows, deploys another version to obtain a base with
+// them, and fills an empty database.
+//
+// The mirror of BASE, by default HEAD, follows the same archive into a second server. With fewer
+// -rows or a shorter -window, fixed costs distort the ratios. The earlier mirror's figures end with
+// _before. The two run together under load, and one at a time for the filling.
+//
+// It prints these figures:
+//
+//   - sum_cpu_x_before: The database's CPU time for a sum over the filled table, relative to that
+//     revision.
+//   - history_bytes_x_before: The size of the history of both loads, with its indexes, relative to
+//     that revision.
+//   - lag_p99_x_interval: The time from ordering an entry until the database commits its changes,
+//     in intervals of 1 s.
+//   - cpu_x_backup: The mirror's CPU time, relative to the mean of the two backups. It excludes the
+//     database.
+//   - filling_memory_x_replica: The mirror's peak resident set size, relative to the lowest of the
+//     restarted replicas.
+//   - filling_seconds: The time from the start of the mirror until it has caught up.
 func Mirror(args []string, out, errOut io.Writer) error {
 	var base string
 	var callers, rows int

@@ -48,6 +48,18 @@ type overloadRun struct {
 }
 
 // Overload prints the goodput at three times the capacity as name=value lines.
+//
+// All figures but the first are Understudy's, with the worse of the two handlers:
+//
+//   - HANDLER_SYSTEM_goodput_x_capacity: Successes per second at three times the capacity, divided
+//     by the capacity.
+//   - executed_but_failed_share_3x: The share of the executed calls whose callers received an
+//     error.
+//   - elections_and_evictions_3x: Their number, in this run and the next.
+//   - quiet_principal_success_share: The successes of a second principal, which offers a tenth of
+//     the capacity on the same keys.
+//   - rejected_share_0.7x: Rejections per call at 70 % of the capacity, including those that the
+//     client has retried.
 func Overload(args []string, out, errOut io.Writer) error {
 	r := overloadRun{progress: errOut, quiet: 1}
 	err := cli.Parse("overload", args, errOut, func(f *flag.FlagSet) {

@@ -45,6 +45,18 @@ type restartSample struct {
 // Restart kills one backup of the YCSB service, and then all replicas, when they have the longest
 // log that the checkpoint policy allows. It prints the time until they serve again, and their
 // memory use, as name=value lines.
+//
+// BENCHFLAGS='-records 200000' doubles the state. Below 100,000 records the log gets no shorter,
+// because the policy allows 96 MiB for any state. -profiles DIR profiles the restarts.
+//
+// It prints these figures:
+//
+//   - backup_restart_seconds, restart_seconds: From the start of one backup, or of all replicas,
+//     until all are in-sync and ready.
+//   - restart_memory_x_limit: The highest Status.Memory.Used while all restart, relative to the
+//     memory limit.
+//   - restart_peak_mib, serving_peak_mib: The highest resident set size of a replica during that
+//     restart, and before the first kill.
 func Restart(args []string, out, errOut io.Writer) error {
 	var cfg restartConfig
 	err := cli.Parse("restart", args, errOut, func(f *flag.FlagSet) {

@@ -74,6 +74,31 @@ const (
 // The base commit's servers and clients run that commit's bench binary. The server and client
 // flags, the system names and the control protocol (packages control and process) must therefore
 // stay backward compatible.
+//
+// In every benchmark, the base must be 81cb1ce8 or later, because earlier revisions require another
+// version of hashicorp/raft.
+//
+// It reports CPU per call, and the client's and primary's allocations, at Reflected and Stable with
+// 1, 16 and 64 callers. For each, it prints the median ratio of the working tree to the base, with
+// a 95 % confidence interval from order statistics. It exits with code 1 if an interval lies
+// entirely above 1.03 for CPU or 1.01 for allocations. Noise widens the intervals and can hide a
+// small regression. For a stricter check, use BENCHFLAGS="-limit 1.02 -rounds 60".
+//
+// It then compares server.Main with mutual TLS and 64 callers in the same way, and names these
+// ratios. Each also has a line with p99 in place of cpu, for the latency. BENCHFLAGS='-systems
+// main-token,main-table,main-stock -callers 64' measures only these.
+//
+// These figures are the CPU time per call, relative to the base:
+//
+//   - token_cpu_x_before: With a bearer token.
+//   - table_cpu_x_before: With a keyed table.
+//   - stock_cpu_x_before: With a stock client at the primary.
+//   - stock_paced_cpu_x_before: The same with a keyed table and journals, at 800 calls/s instead of
+//     64 callers. BENCHFLAGS=-paced measures only this.
+//
+// BENCHFLAGS='-kills 15' compares the failover time instead. It kills the primary of a new group of
+// each revision in turn, and prints the ratio of the slowest calls with its confidence interval. It
+// fails only if a call fails or a state is wrong.
 func Revisions(args []string, out, errOut io.Writer) error {
 	cfg, err := parseRevisions(args, errOut)
 	if err != nil {

@@ -16,7 +16,7 @@ import (
 	"github.com/understudy-rpc/understudy/test/harness/etcdnode"
 )
 
-// rowsBench is one run of the rows benchmark. README.md defines its figures.
+// rowsBench is one run of the rows benchmark.
 type rowsBench struct {
 	sizes       []int // in rows, ascending; the last gives the figures of the heap and the restart
 	tailSize    int   // the size that gives the figure of the p99
@@ -40,6 +40,28 @@ type rowsSample struct {
 
 // Rows compares tables of up to ten million small rows in the working tree and a base revision. It
 // prints name=value lines.
+//
+// make bench NAME=rows BASE=<commit> builds one service with the library of each revision. It runs
+// three replicas with disk.Sync and no ballast, at five sizes from 10,000 to 10 million rows. A row
+// has a key of 14 bytes and a value of 28. Its progress lines have the p99 and the live heap at
+// each size.
+//
+// These figures are relative to BASE:
+//
+//   - p99_x_before: The p99 of 4,000 updates/s with Poisson arrivals, spread evenly over 3 million
+//     rows.
+//   - heap_per_row_x_before: The growth of the live heap from the smallest size to the largest,
+//     after a restore.
+//   - rows_in_quota_x_before: The rows that a lone replica with GOMEMLIMIT=1GiB accepts until its
+//     default quota refuses them.
+//   - restart_x_before: The time until three killed replicas are ready, each with a checkpoint of
+//     10 million rows in the page cache and no log; the mean of two restarts.
+//
+// Two further lines give each figure in both revisions. Every size has one window of load, which
+// begins after a garbage collection. It lasts until each replica has completed another, but at
+// least 24 s for 3 million rows and 4 s otherwise. The replicas share the cores, so their
+// collections can overlap. For a steadier p99 that also includes several checkpoints, use
+// BENCHFLAGS='-window 2m'. BENCHFLAGS='-rows 1000000' divides all sizes by ten.
 func Rows(args []string, out, errOut io.Writer) error {
 	b := &rowsBench{out: out, progress: errOut}
 	var base string

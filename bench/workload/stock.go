@@ -10,6 +10,30 @@ import (
 
 // Stock compares a service that has etcd's API with etcd, both called by etcd's own client. It
 // prints name=value lines.
+//
+// make bench NAME=stock runs three replicas of the service with the etcd API, under server.Main,
+// beside three members of the etcd that go.mod pins. Both have default settings, fsync, no TLS and
+// no ballast. etcd's client spreads 64 callers over all three addresses. There are 1,000 keys with
+// values of 256 bytes. CPU time covers the three servers, and neither the client nor the group's
+// election store. The systems take turns, and a figure is the median of seven rounds. A window in
+// which the leader changes is repeated.
+//
+// It prints these figures:
+//
+//   - get_cpu_x_etcd: CPU per linearizable get, relative to etcd.
+//   - auth_get_cpu_x_etcd: The same with an interceptor that checks a token and adds a context
+//     value. etcd checks nothing.
+//   - keyed_get_cpu_x_etcd: The same beside 500 writes per second, whose CPU time is included. They
+//     go to another table, through a method with a key option. etcd receives puts.
+//   - put_cpu_x_etcd: CPU per put, relative to etcd.
+//   - event_cpu_x_etcd: CPU per delivered event, including the put, if 64 streams watch one key.
+//     Each put waits until all have the previous event.
+//   - cpu_us in place of cpu_x_etcd: That CPU time in µs. The prefix etcd_ marks etcd's.
+//   - put_pause_ms, etcd_put_pause_ms: The time from kill -9 of the leader until a later put
+//     succeeds. A put starts every 5 ms.
+//
+// To compare the gets with another revision, build variants there, and pass it as -base-program. It
+// joins the same rounds, and its figures have base in place of etcd.
 func Stock(args []string, out, errOut io.Writer) error {
 	c := &etcdComparison{out: out, progress: errOut}
 	err := cli.Parse("stock", args, errOut, func(f *flag.FlagSet) {

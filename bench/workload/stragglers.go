@@ -17,7 +17,24 @@ var quorumLoads = []cpuLoad{
 }
 
 // Stragglers prints what quorum commit gains with a slow replica, in fake time, and then what it
-// costs real processes. README.md describes the name=value lines.
+// costs real processes.
+//
+// It prints these figures:
+//
+//   - backup_FAULT_p99_ms, primary_FAULT_p99_ms: The p99 of a library client's write; also with the
+//     prefixes quorum_ and raft_.
+//   - straggler_write_p99_x_raft: The p99 of a write with a slow backup.
+//   - straggler_read_p99_x_raft: The same for a read.
+//   - straggler_nested_p99_x_raft: A write that calls a second group. Raft commits before and after
+//     that call.
+//   - straggler_subscriber_p99_x_raft: The time from the start of a write until a subscriber has
+//     its event.
+//   - slow_primary_write_p99_x_raft: The p99 of a write with a slow primary, from 40 s after the
+//     fault begins.
+//   - slow_primary_handover_s: The longest time from the start of that fault until another replica
+//     is the primary, or never.
+//   - cpu_x_baseline_quorum_30_per_s, cpu_x_baseline_quorum_800_per_s: CPU per call of main-quorum,
+//     relative to main-journal.
 func Stragglers(args []string, out, errOut io.Writer) error {
 	d := &defaultsRun{out: out, progress: errOut}
 	err := cli.Parse("stragglers", args, errOut, func(f *flag.FlagSet) {
