@@ -50,7 +50,7 @@ var cpuLoads = []cpuLoad{
 		load: fleet.Load{Callers: 64}, system: "main-table-journal-stock"},
 	{name: "large", title: "16 callers with requests of 16 KiB", load: fleet.Load{Callers: 16}, request: 16 << 10},
 	// The service has its streaming methods only with a Go map as its state.
-	{name: "streams", title: "16 [streams](../guides/streaming.md), per message", load: fleet.Load{Callers: 16},
+	{name: "streams", title: "16 [streams](../guides/streams.md), per message", load: fleet.Load{Callers: 16},
 		streams: true, system: "main-journal"},
 }
 
