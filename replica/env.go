@@ -18,6 +18,9 @@ import (
 // unsupported, although free of data races: a Read makes the replicas diverge. Such code includes
 // read-only streams, background goroutines, server interceptors and, with [Tables], all reads.
 // Serve fails if a method has keys, because turns then overlap.
+//
+// The service must not buffer random bytes between calls, because a replica that joins would lack
+// the buffer.
 type Env struct{ env *executor.Env }
 
 // NewEnv returns the Env of the replica behind s. Call it before Serve, or in the function passed

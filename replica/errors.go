@@ -11,7 +11,8 @@ import (
 var ErrLastInSync = node.ErrLastInSync
 
 // IncompatibleError is returned by [Replica.Serve] if the replica's configuration is incompatible
-// with its group's. Retrying with the same configuration does not help.
+// with its group's. Retrying with the same configuration does not help. Method options are compared
+// only for the methods that both have.
 type IncompatibleError struct {
 	// Field is "protocol", "level", "version", "durability", "mode", a full method name, or "table"
 	// or "migration" followed by a space and the name. It is "format" if a version of
