@@ -27,7 +27,9 @@ import (
 //
 // Nothing is performed again. Side effects, nested calls, primary-only handlers and migrations
 // take their results from the log. Outbox calls are not sent, and a timer fires only where the log
-// has fired it. Reads are not in the log.
+// has fired it. A task's function run is not called, and done receives the logged result. If the
+// file lacks the result of a side effect or nested call, its handler waits until the loop ends, and
+// then receives an error. A call that an operator has skipped is skipped. Reads are not in the log.
 //
 // The first entry whose reply, status code, stream messages or rows differ from the original ones
 // fails the test, unless [ExpectDifference] names it. The loop continues. ReplayFile also logs how

@@ -1,6 +1,6 @@
 // Package grpcprobe reaches by reflection what grpc-go does not export. If a new version of grpc-go
 // renames something, the probe returns a conservative result, and a Prober also logs a warning.
-// docs/reference/compatibility.md lists what each failure costs.
+// The comment of probes, in list_test.go, lists what each failure costs.
 //
 // Do not add a probe. Users choose the version of grpc-go, so no test can cover theirs in advance.
 // Where gRPC has no API, state a limit in test/sim/differential/limits.go instead.

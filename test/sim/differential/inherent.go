@@ -56,7 +56,7 @@ var (
 	}
 	failedAfterStep = Difference{
 		"A handler's `Unavailable`, `ResourceExhausted` or `Aborted` " +
-			"[becomes `Unknown`](../guides/errors-and-retries.md#2-decide-by-status-code) if a retry could " +
+			"[becomes `Unknown`](../guides/go-clients.md#when-a-code-becomes-unknown) if a retry could " +
 			"repeat its side effect or nested write.",
 		"A rollback does not undo those steps.",
 	}

@@ -491,7 +491,7 @@ func TestHandoverWithRoundTripsOf400ms(t *testing.T) {
 	}
 }
 
-// runDistantLayout runs the layout of docs/operations/placement.md, in which replica 2 is distant.
+// runDistantLayout runs the layout of docs/operations/availability.md, in which replica 2 is distant.
 func runDistantLayout(t *testing.T, isMarked bool, f func(*testing.T, *slowGroup)) {
 	opts := []understudytest.Option{withQuorumCommit}
 	if isMarked {
@@ -526,7 +526,7 @@ func TestRoleReturnsFromTheDistantReplica(t *testing.T) {
 	}
 }
 
-// One backup alone gives no verdict, which is why placement.md keeps the never-primary mark.
+// One backup alone gives no verdict, which is why availability.md keeps the never-primary mark.
 func TestDistantPrimaryStaysWhileANearReplicaIsDown(t *testing.T) {
 	runDistantLayout(t, false, func(t *testing.T, g *slowGroup) {
 		if err := g.Replica(0).Handover(t.Context(), "replica2"); err != nil {
@@ -550,7 +550,7 @@ func TestDistantBackupHidesSlowPrimary(t *testing.T) {
 		g.stall(50*time.Millisecond, 100*time.Millisecond, 0)
 		time.Sleep(2 * verdictTimeout)
 		if g.Primary() != 0 {
-			t.Error("the role has moved, so placement.md states a limit that is gone")
+			t.Error("the role has moved, so availability.md states a limit that is gone")
 		}
 	})
 }
@@ -580,7 +580,7 @@ func TestRoleIsNearAfterTwoRollingRestarts(t *testing.T) {
 	}
 }
 
-// TestCostsOfQuorumCommit checks the figures in "When to turn quorum commit on" of placement.md.
+// TestCostsOfQuorumCommit checks the costs that "Quorum commit" in availability.md states.
 func TestCostsOfQuorumCommit(t *testing.T) {
 	const never = time.Minute
 	for name, tc := range map[string]struct {
