@@ -47,6 +47,8 @@ type recordWatch struct {
 	waitBegan       time.Time     // of the wait for an overloaded replica
 	currentAt       time.Time     // when a replica last had the current record, or a seed was due
 	wasConnected    bool          // at the last call of followReplicas, a replica was connected
+	witness         *groupConn    // of the replica that last supplied a record, or nil
+	witnessedAt     time.Time     // when the client stopped asking or following it
 
 	seed          *source          // the connection to a seed; nil if there is none
 	hasSeedFailed bool             // seed must be replaced
@@ -112,6 +114,12 @@ func (w *recordWatch) followReplicas(ctx context.Context) (needsSeed bool) {
 		w.reconnectIfDead(from, answered, err)
 		w.lastReplica = from.Address
 		w.hasLastAnswered = answered
+		if answered {
+			w.witness = from.listedBy
+		}
+		if answered || hasCached { // the silence of one replica must not outdate another's answer
+			w.witnessedAt = time.Now()
+		}
 
 		// Wait only for a silent replica. An error may come from another deployment at its address.
 		switch {
@@ -279,6 +287,9 @@ func (w *recordWatch) follow(ctx context.Context, from source) (answered bool, e
 	maxSilence := func() time.Duration { return w.maxSilence(from, hasRecord.Load()) }
 	monitoring.Go(func() { abandon(awaitSilence(streaming, from.Meter, progress, maxSilence)) })
 
+	// Decide this before the dial, whose duration says nothing about the replicas.
+	needsCheck := from.IsSeed && w.witness != nil && time.Since(w.witnessedAt) < seedTimeout
+
 	guard := w.c.storeGuard()
 	known := guard.Known()
 	stream, err := w.open(streaming, from, w.c.name)
@@ -299,6 +310,9 @@ func (w *recordWatch) follow(ctx context.Context, from source) (answered bool, e
 		isHeartbeat := len(msg.GetRecord()) == 0
 		if !isHeartbeat {
 			view, err := w.decode(streaming, from, msg, !hasRecord.Load())
+			if err == nil && needsCheck && !hasRecord.Load() {
+				err = w.checkSeed(streaming, from, view)
+			}
 			if err != nil {
 				return false, err
 			}
@@ -322,6 +336,28 @@ func (w *recordWatch) follow(ctx context.Context, from source) (answered bool, e
 			return answered, errSuperseded
 		}
 	}
+}
+
+// checkSeed returns an error unless a seed, whose first record is view, belongs to the deployment
+// of the replica that has just answered. That replica may still serve, although it has lost the
+// store or its connection was reset. The client must not leave it for a restored copy to which the
+// seed now leads.
+//
+// The seed must show the ID of the replica's group, so it can still announce that another shard was
+// restored.
+func (w *recordWatch) checkSeed(ctx context.Context, seed source, view election.State) error {
+	isKnownGroup := view.Group.ID != 0 && view.Group.ID == w.c.acceptedRecord().Group.ID
+	if isKnownGroup {
+		return nil
+	}
+
+	want := w.witness.acceptedRecord().Group.ID
+	got, err := w.readGroupID(ctx, seed, w.witness.name)
+	if err == nil && got != want {
+		err = fmt.Errorf("it leads to group %x, but a replica of group %x has just answered; "+
+			"correct the seed or, if that group was replaced, stop its replicas", got, want)
+	}
+	return err
 }
 
 // connectSeed dials a seed, unless it is connected, and returns the meter of that connection.

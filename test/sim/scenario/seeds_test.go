@@ -130,6 +130,45 @@ func TestOnlyAConfiguredSeedAnnouncesAnotherGroup(t *testing.T) {
 	}
 }
 
+// The seed has passed to a restored copy, while the client's own replicas still serve it.
+func TestClientKeepsItsHealthyGroupBesideARestoredCopy(t *testing.T) {
+	for name, tt := range map[string]struct{ outage, resets bool }{
+		"outage of the store": {outage: true},
+		"reset connections":   {resets: true},
+		"both":                {outage: true, resets: true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				production := newRowGroup(t, 2, survivesPowerCut...)
+				plan := &addressPlan{owner: production, seed: production, seedAddr: "replica0:1"}
+				client := production.withConn(plan.connect(t))
+				client.want(rowsRun, "k", "add:1", "1")
+				staging := restoredCopy(t, production)
+				plan.set(production, staging)
+
+				production.Store().SetDown(tt.outage)
+				defer production.Store().SetDown(false)
+				for range 10 {
+					time.Sleep(3 * time.Second)
+					if tt.resets {
+						production.Network().Reset("seeded", "replica0")
+						production.Network().Reset("seeded", "replica1")
+					}
+				}
+				client.want(rowsRun, "k", "add:2", "12")
+				staging.want(rowsGet, "k", "", "1")
+
+				// The operator replaces production with the copy.
+				plan.set(staging, staging)
+				production.PowerCut(0, 1)
+				time.Sleep(20 * time.Second)
+				_, _ = client.call(time.Minute, rowsRun, "other", "") // may report the loss
+				client.want(rowsRun, "k", "add:3", "13")
+			})
+		})
+	}
+}
+
 // newShardedDeployment returns a service whose shards a and b own the keys of the same names.
 func newShardedDeployment(t *testing.T) (g *rowGroup, a, b shard) {
 	g = newRowGroup(t, 0, survivesPowerCut...)
@@ -175,4 +214,57 @@ func TestReusedAddressSuppliesNoShard(t *testing.T) {
 			})
 		})
 	}
+}
+
+// The client cannot reach shard b for a while, so only the replicas of a show which deployment is
+// its own.
+func TestStoreOutageTakesNoShardFromARestoredCopy(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		production, _, b := newShardedDeployment(t)
+		plan := &addressPlan{owner: production, seed: production, seedAddr: "a-replica0:1"}
+		client := production.withConn(plan.connect(t))
+		client.want(rowsRun, "a", "add:1", "1")
+		client.want(rowsRun, "b", "add:1", "1")
+
+		staging, _, copyOfB := newShardedDeployment(t)
+		file, err := saveSnapshot(t, b.Cluster, false)
+		mustSucceed(t, err)
+		copyOfB.restartEmpty()
+		mustSucceed(t, restoreSnapshot(t, copyOfB.Cluster, file))
+		plan.set(production, staging)
+
+		production.Store().SetDown(true)
+		defer production.Store().SetDown(false)
+		production.Network().Reset("seeded", "a-replica0") // an open watch would not notice the outage
+		production.Network().Reset("seeded", "a-replica1")
+		partition(production.Cluster, "seeded", "b-replica0")
+		partition(production.Cluster, "seeded", "b-replica1")
+		time.Sleep(40 * time.Second)
+		healLink(production.Cluster, "seeded", "b-replica0")
+		healLink(production.Cluster, "seeded", "b-replica1")
+		client.want(rowsRun, "b", "add:2", "12")
+	})
+}
+
+// A replica of shard a has lost the store, and keeps answering with the former record of b.
+func TestSeedAnnouncesARestoredShardBesideACutOffReplica(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		g, a, b := newShardedDeployment(t)
+		plan := &addressPlan{owner: g, seed: g, seedAddr: "a-replica0:1"}
+		client := g.withConn(plan.connect(t))
+		client.want(rowsRun, "a", "add:1", "1")
+		client.want(rowsRun, "b", "add:1", "1")
+		restore := b.save()
+
+		a.Link(1).Partition()
+		defer a.Link(1).Heal()
+		g.Network().Reset("seeded", "a-replica1") // an open watch would not notice the partition
+		restore()
+		b.adoptAll()
+		time.Sleep(30 * time.Second)
+		_, _ = client.call(time.Minute, rowsGet, "b", "") // may report the loss
+		client.want(rowsRun, "b", "add:2", "12")
+	})
 }
