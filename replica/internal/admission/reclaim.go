@@ -217,6 +217,7 @@ func (a *Account) abortStreams(target int) (excess, aborted int) {
 	slices.SortStableFunc(candidates, func(x, y *candidate) int {
 		return cmp.Or(cmp.Compare(x.blockedAt, y.blockedAt), cmp.Compare(y.bytes, x.bytes))
 	})
+	postponeNeedless(candidates, excess)
 
 	// A backup cannot abort the blocked ordered streams of library clients. It must leave those to
 	// the primary, and not abort the healthy streams of its stock clients instead.
@@ -236,6 +237,32 @@ func (a *Account) abortStreams(target int) (excess, aborted int) {
 		}
 	}
 	return excess, aborted
+}
+
+// postponeNeedless reorders the first blocked candidates that together free excess bytes. Those
+// that the others make unnecessary move behind them. A small stream would otherwise end only
+// because it was blocked before a large one, which must end anyway.
+func postponeNeedless(sorted []*candidate, excess int) {
+	n := 0
+	for ; excess > 0; n++ {
+		if n == len(sorted) || sorted[n].blockedAt == notBlocked {
+			return
+		}
+		excess -= sorted[n].bytes
+	}
+
+	// Go backwards, to spare the streams that have been blocked for the shortest time.
+	var needless, needed []*candidate
+	for _, c := range slices.Backward(sorted[:n]) {
+		if excess+c.bytes <= 0 {
+			excess += c.bytes
+			needless = append(needless, c)
+		} else {
+			needed = append(needed, c)
+		}
+	}
+	copy(sorted, append(needless, needed...))
+	slices.Reverse(sorted[:n])
 }
 
 // mark records that h has been aborted, so that its bytes count as being freed.

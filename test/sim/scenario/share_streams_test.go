@@ -256,6 +256,49 @@ func TestConsecutiveLargeMessagesAreDelivered(t *testing.T) {
 	})
 }
 
+// blockSmallThenLarge blocks n small streams of one caller, and then a large one, which must be
+// ended. It returns how many of the small ones survive.
+func (g *shareGroup) blockSmallThenLarge(n int) (survivors int) {
+	conn := g.Dial("client", grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(shareLimit)))
+	small := g.subscribe(g.noisy, conn, burstOrdered, busyFeed, n)
+	large := g.subscribe(g.noisy, conn, burstOrdered, largeFeed, 1)
+	g.startFeed(conn, busyFeed)
+	time.Sleep(time.Second)
+	g.log.wantNone(g.t, "ending streams")
+
+	mustSucceed(g.t, conn.Invoke(g.noisy, burstStart, &shareRequest{Name: largeFeed}, new(script)))
+	time.Sleep(time.Second)
+	if g.countSurvivors(large, 4) != 0 {
+		g.t.Error("the large stream survived")
+	}
+	return g.countSurvivors(small, 5)
+}
+
+// The small stream has been blocked longest, but its end would not save the large one.
+func TestSmallStreamIsSparedIfALargeOneMustEnd(t *testing.T) {
+	t.Parallel()
+	withShares(t, func(g *shareGroup) {
+		if g.blockSmallThenLarge(1) != 1 {
+			g.t.Error("the small stream was ended")
+		}
+	})
+}
+
+// The small streams together exceed the caller's share, so some of them end with the large one.
+func TestOneRoundEndsSeveralStreamsOfACaller(t *testing.T) {
+	t.Parallel()
+	withShares(t, func(g *shareGroup) {
+		const streams = 32
+		if n := g.blockSmallThenLarge(streams); n < streams/2 || n == streams {
+			g.t.Errorf("%d of %d small streams survived, want most", n, streams)
+		}
+		rounds := g.log.lines("ending streams", "user=noisy")
+		if len(rounds) == 0 || strings.HasSuffix(rounds[0], " count=1\n") {
+			g.t.Errorf("the primary has logged %q, want a round that ends several streams", rounds)
+		}
+	})
+}
+
 func TestStreamsLeaveRoomForCalls(t *testing.T) {
 	t.Parallel()
 	forEachStreamKind(t, func(g *shareGroup, method string, client burstClient) {

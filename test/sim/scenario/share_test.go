@@ -78,6 +78,7 @@ type shareGroup struct {
 	noisy    context.Context
 	calls    sync.WaitGroup
 	rejected atomic.Int64
+	log      logRecorder
 }
 
 // smallWindow keeps a client from buffering megabytes of a stream that it does not read.
@@ -103,7 +104,7 @@ func withShares(t *testing.T, test func(*shareGroup)) {
 			r.RegisterService(&shareDesc, s)
 			r.RegisterService(&burstDesc, g.burst)
 		}, understudytest.Tables(rowTable), understudytest.ClientOptions(transport.WithPrincipal(declared)),
-			understudytest.ReplicaOptions(replica.WithStockClients(),
+			g.log.option(), understudytest.ReplicaOptions(replica.WithStockClients(),
 				replica.WithPrincipal(verified), replica.WithMemoryLimit(shareLimit),
 				replica.WithKey(shareHold, "name"), replica.WithKey(shareFollow, "name"),
 				replica.WithKey(shareCollect, "key"), replica.WithKey(burstStart, "name"),
