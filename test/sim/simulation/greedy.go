@@ -103,11 +103,28 @@ func wasReclaimed(err error) bool {
 
 // checkReclaimed verifies that a stream was ended for its memory only under the small limit, and
 // only if the outputs that its caller has not read amount to a quarter of that limit.
+//
+// A share belongs to a caller, and one round can end several of its streams. So the outputs of the
+// other streams that the same caller has lost meanwhile count too.
 func (v *verifier) checkReclaimed(t StreamCall) {
 	if !wasReclaimed(t.Err) {
 		return
 	}
 
+	unread := 0
+	for _, s := range v.rec.Streams { // includes t
+		overlaps := s.Began <= t.Ended && t.Began <= s.Ended
+		if s.Host == t.Host && overlaps && wasReclaimed(s.Err) {
+			unread += v.countUnread(s)
+		}
+	}
+	if !v.rec.Plan.Greedy || unread < greedyMemory/4 {
+		v.failf("shares: %v was ended with only %d bytes of large outputs unread", t, unread)
+	}
+}
+
+// countUnread returns the bytes of the large outputs that the caller of t has not read.
+func (v *verifier) countUnread(t StreamCall) (unread int) {
 	// The primary keeps an output until it learns that the caller has read it. So count from the
 	// last one that the caller has waited for; the status arrived after it, like the buffered ones.
 	read := max(len(t.Received)-1, 0)
@@ -116,11 +133,8 @@ func (v *verifier) checkReclaimed(t StreamCall) {
 	}
 
 	ledger := v.ledgerOf(t.Cell)
-	unread := 0
 	for _, e := range ledger[min(t.From+read, len(ledger)):] {
 		unread += e.Request.ReplySize
 	}
-	if !v.rec.Plan.Greedy || unread < greedyMemory/4 {
-		v.failf("shares: %v was ended with only %d bytes of large outputs unread", t, unread)
-	}
+	return unread
 }
