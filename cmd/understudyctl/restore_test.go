@@ -3,8 +3,10 @@ package main
 import (
 	"context"
 	"errors"
+	"fmt"
 	"io"
 	"net"
+	"strings"
 	"testing"
 	"time"
 
@@ -15,6 +17,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/format"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica"
 )
 
 // A snapshot with a newer protocol must be refused before the group's name is reserved.
@@ -39,45 +42,56 @@ func TestRestoreOfANewerSnapshotReservesNothing(t *testing.T) {
 	}
 }
 
-// An emptyAdmin answers like a replica that has no state.
-type emptyAdmin struct{ pb.UnimplementedAdminServer }
+// An emptyAdmin answers like a replica that has executed nothing.
+type emptyAdmin struct {
+	pb.UnimplementedAdminServer
+	role replica.Role
+}
 
-func (emptyAdmin) Status(context.Context, *pb.StatusRequest) (*pb.StatusResponse, error) {
-	return &pb.StatusResponse{Replica: &pb.ReplicaStatus{Name: "a", Role: "joining"}}, nil
+func (a emptyAdmin) Status(context.Context, *pb.StatusRequest) (*pb.StatusResponse, error) {
+	return &pb.StatusResponse{Replica: &pb.ReplicaStatus{Name: "a", Role: string(a.role)}}, nil
 }
 
 // A killed primary is still registered, and its empty successor already answers at its address.
 func TestRestoreWaitsUntilAKilledReplicaIsUnregistered(t *testing.T) {
 	t.Parallel()
-	lis, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
+	if err := awaitReplicaBeside(t, replica.RoleJoining); !errors.Is(err, context.Canceled) {
+		t.Errorf("awaitReplica returned %v, want it to wait", err)
 	}
-	successor := grpc.NewServer()
-	pb.RegisterAdminServer(successor, emptyAdmin{})
-	go func() { _ = successor.Serve(lis) }()
-	defer successor.Stop()
+}
+
+func TestRestoreRefusesARunningEmptyGroup(t *testing.T) {
+	t.Parallel()
+	if err := awaitReplicaBeside(t, replica.RolePrimary); !strings.Contains(fmt.Sprint(err), "group 7 is running") {
+		t.Errorf("awaitReplica returned %v, want it to refuse", err)
+	}
+}
+
+// awaitReplicaBeside calls awaitReplica for a group at whose only address an empty replica answers
+// with the given role. It returns context.Canceled if the command decides to wait.
+func awaitReplicaBeside(t *testing.T, role replica.Role) error {
+	lis, err := net.Listen("tcp", "127.0.0.1:0")
+	must(t, err)
+	server := grpc.NewServer()
+	pb.RegisterAdminServer(server, emptyAdmin{role: role})
+	go func() { _ = server.Serve(lis) }()
+	defer server.Stop()
 
 	store := memory.NewStore().Client("shop")
 	addr := lis.Addr().String()
-	killed := election.Replica{Member: election.Member{Name: "a", Incarnation: 1}, Addr: addr, PeerAddr: addr}
-	registration, err := store.Register(t.Context(), killed, election.Member{})
-	if err != nil {
-		t.Fatal(err)
-	}
-	if _, err := store.Create(t.Context(), election.Group{ID: 7}, registration); err != nil {
-		t.Fatal(err)
-	}
+	primary := election.Replica{Member: election.Member{Name: "a", Incarnation: 1}, Addr: addr, PeerAddr: addr}
+	registration, err := store.Register(t.Context(), primary, election.Member{})
+	must(t, err)
+	_, err = store.Create(t.Context(), election.Group{ID: 7}, registration)
+	must(t, err)
 
 	// The command prompts for replicas once it has decided to wait.
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 	g := &group{cluster: cluster{globalFlags: &globalFlags{timeout: time.Minute}}, name: "shop", store: store}
-	r := &restorer{group: g, out: io.Discard, progress: cancelOnWrite(cancel)}
-	r.replaces = 7
-	if _, err := r.awaitReplica(ctx); !errors.Is(err, context.Canceled) {
-		t.Errorf("awaitReplica returned %v, want it to wait", err)
-	}
+	r := &restorer{group: g, replaces: 7, out: io.Discard, progress: cancelOnWrite(cancel)}
+	_, err = r.awaitReplica(ctx)
+	return err
 }
 
 type cancelOnWrite context.CancelFunc
