@@ -56,9 +56,9 @@ type ArchiveStatus struct {
 	Timeline string // the name of the current timeline, or empty if it is not known yet
 	Uploaded uint64 // the last entry in that timeline
 	Bases    int    // its checkpoints; without one it cannot be restored
-	// Lag is the age of the oldest entry that is not uploaded, or 0 if there is none. If the
-	// timeline's first base has failed, no entry counts as uploaded. A new primary that cannot
-	// read the archive counts from its takeover.
+	// Lag is the age of the oldest entry that is not uploaded, or 0 if there is none. Until the
+	// timeline has a base, it is at least the time since this primary opened the timeline. A new
+	// primary that cannot read the archive counts from its takeover.
 	Lag time.Duration
 	// Error is empty unless a request fails, the latest audit has failed, or another writer has
 	// used the group's archive within the last hour.

@@ -400,7 +400,7 @@ func (u *uploader) put(ctx context.Context, m *pb.ArchiveObject) error {
 type report struct {
 	journal.ArchiveStatus
 	buffer        *buffer   // nil unless the replica is the primary
-	baselessSince time.Time // when the timeline was opened, if its first base has failed; else zero
+	baselessSince time.Time // when the timeline was opened, if it has no base; else zero
 	uploadedTime  time.Time // the group's time at the entry Uploaded
 }
 
@@ -426,8 +426,8 @@ func (u *uploader) publish() {
 		r.Bases = len(basesWithLog(t.bases, t.start))
 
 		// A timeline without a base cannot be restored, so the status must report a lag even if all
-		// entries are uploaded. A first base whose upload is merely in progress does not count.
-		if r.Bases == 0 && u.baseJob.err != nil {
+		// entries are uploaded.
+		if r.Bases == 0 {
 			r.baselessSince = t.opened
 		}
 	}
@@ -445,13 +445,13 @@ func (u *uploader) status() journal.ArchiveStatus {
 
 	// Only the primary reports a lag, because a backup does not upload continuously.
 	//
-	// The lag normally counts from pendingSince, when the oldest entry that is not uploaded was
-	// appended. If the timeline has no base and the upload of one has failed, it counts from
-	// baselessSince instead. Otherwise the lag could be zero although nothing can be restored.
+	// The lag counts from pendingSince, when the oldest entry that is not uploaded was appended, or
+	// from baselessSince if that is earlier.
 	if isPrimary := r.buffer != nil; isPrimary {
-		lagStart := cmp.Or(r.baselessSince, r.buffer.logState().pendingSince)
-		if !lagStart.IsZero() {
-			s.Lag = time.Since(lagStart)
+		for _, since := range []time.Time{r.buffer.logState().pendingSince, r.baselessSince} {
+			if !since.IsZero() {
+				s.Lag = max(s.Lag, time.Since(since))
+			}
 		}
 	}
 	return s

@@ -203,7 +203,12 @@ func TestEntriesDoNotWaitForBase(t *testing.T) {
 			t.Errorf("%d calls are uploaded, and the status is %+v", n, w.status())
 		}
 
-		// The upload must release the old checkpoint, and the lag must show that nothing restores.
+		// Nothing can be restored yet, although no upload has failed.
+		if s := w.status(); s.Lag < 4*time.Second || s.Error != "" {
+			t.Errorf("during the upload of the first base the status is %+v", s)
+		}
+
+		// The upload must release the old checkpoint, and the lag must keep growing.
 		w.disks[0].Fill(true)
 		time.Sleep(4 * time.Second)
 		if s := w.status(); !strings.Contains(s.Error, errDiskFull.Error()) || s.Lag < 8*time.Second {
@@ -213,6 +218,9 @@ func TestEntriesDoNotWaitForBase(t *testing.T) {
 		w.disks[0].Fill(false)
 		w.bucket.inject(nil)
 		time.Sleep(stallTimeout + 5*time.Second)
+		if s := w.status(); s.Lag != 0 {
+			t.Errorf("with a base the status is %+v", s)
+		}
 		w.restore(w.timelines(1)[0], Point{}, w.count)
 	})
 }
