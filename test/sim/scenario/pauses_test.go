@@ -325,17 +325,23 @@ func TestCallsWaitAsLongAsDocumented(t *testing.T) {
 // Until its successor is elected, a primary that has lost both backups is below its floor.
 func TestPrimaryWithoutBackupsRefusesCallsOnlyBriefly(t *testing.T) {
 	const (
-		maxRefusal = 170 * time.Millisecond // as in docs/operations/availability.md
+		maxRefusal = 210 * time.Millisecond // the manual says about 200 ms
 		interval   = 5 * time.Millisecond
 		calls      = 200
 	)
 
-	for phase := time.Duration(0); phase < 100*time.Millisecond; phase += 10 * time.Millisecond {
+	// The refusal is longest if the partition falls between the heartbeats of the two directions.
+	// So the backups' messages stop one step earlier, and some step contains those heartbeats.
+	const step = 10 * time.Millisecond
+	for phase := time.Duration(0); phase < 100*time.Millisecond; phase += step {
 		synctest.Test(t, func(t *testing.T) {
 			g := newPauseGroup(t, failure{}, false)
 			g.connect("client")
 			writing("x")(t, g)
 			time.Sleep(time.Second + phase)
+			drop(g.Cluster, hostOf(1), hostOf(0))
+			drop(g.Cluster, hostOf(2), hostOf(0))
+			time.Sleep(step)
 			isolatingPrimaryFrom(hostOf(1), hostOf(2))(t, g)
 
 			errs := make([]error, calls)
