@@ -55,18 +55,22 @@ func (m *model) sleep(tr *trace, seconds int) {
 	m.call = call{}
 	m.code = codes.OK
 	end := m.now + seconds
+	fired := map[string]trace{}
 	for {
 		due := slices.DeleteFunc(slices.Clone(m.rows), func(r row) bool { return !r.isDue || r.due > end })
 		if len(due) == 0 {
 			m.now = end
+			tr.addTimers(fired)
 			return
 		}
 		next := slices.MinFunc(due, func(a, b row) int { return cmp.Compare(a.due, b.due) })
 		m.now = max(m.now, next.due)
 		m.rows = slices.DeleteFunc(m.rows, func(r row) bool { return r == next })
 		if next.table == timerTable {
-			tr.add("timer %q fires at %d", next.key, m.now)
-			tr.run(m, timerOps(next.key), "")
+			var own trace
+			own.add("timer %q fires at %d", next.key, m.now)
+			own.run(m, timerOps(next.key), "")
+			fired[next.key] = own
 		}
 	}
 }

@@ -2,7 +2,9 @@ package collections
 
 import (
 	"fmt"
+	"maps"
 	"math"
+	"slices"
 	"strings"
 
 	"pgregory.net/rapid"
@@ -36,7 +38,7 @@ type op struct {
 	Table   int
 	Key     string // in the body of a scan, empty stands for the current row
 	Value   value
-	Seconds int // from now until a TTL ends or a timer is due
+	Seconds int // from now until a TTL ends or a timer is due; negative for the past
 
 	Query query
 	Limit int  // the scan stops after this many rows
@@ -186,6 +188,14 @@ type state interface {
 type trace []string
 
 func (tr *trace) add(format string, args ...any) { *tr = append(*tr, fmt.Sprintf(format, args...)) }
+
+// addTimers adds the traces of the timers that have fired, in the order of their keys. Overdue
+// timers with different keys run concurrently, so their own order is not defined.
+func (tr *trace) addTimers(fired map[string]trace) {
+	for _, key := range slices.Sorted(maps.Keys(fired)) {
+		*tr = append(*tr, fired[key]...)
+	}
+}
 
 // run performs ops on s. current is the key of the innermost scan's row.
 func (tr *trace) run(s state, ops []op, current string) {

@@ -4,9 +4,7 @@ import (
 	"context"
 	"fmt"
 	"iter"
-	"maps"
 	"math"
-	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -48,13 +46,14 @@ func compare(s *service, program []call) string {
 	for i, c := range program {
 		var want trace
 		m.runCall(&want, c)
+		m.sleep(&want, 0) // the call may have set times in the past
 		m.runCall(&want, listAll)
 		m.sleep(&want, c.Sleep)
 		m.runCall(&want, listAll)
 
 		s.trace = nil
-		s.sleepAt = understudy.Now(s.unit.Context()).Add(callTime)
 		s.runCall(c)
+		s.sleep(0)
 		s.runCall(listAll)
 		s.sleep(c.Sleep)
 		s.runCall(listAll)
@@ -78,16 +77,15 @@ type service struct {
 	indexes [][]*understudy.Index[*typepb.Field] // by table and depth
 	timer   *understudy.Timer
 
-	unit    *understudytest.Unit
-	conn    grpc.ClientConnInterface
-	start   time.Time
-	now     int       // in seconds since start, as in the model
-	sleepAt time.Time // when the next sleep begins
-	call    call      // the running one
-	trace   trace
+	unit  *understudytest.Unit
+	conn  grpc.ClientConnInterface
+	start time.Time
+	now   int  // in seconds since start, as in the model
+	call  call // the running one
+	trace trace
 
 	mu    sync.Mutex       // guards fired
-	fired map[string]trace // the timers of the current sleep, by their time and key
+	fired map[string]trace // the timers of the current sleep, by their keys
 }
 
 var serviceDesc = testservice.Describe("collections.Program",
@@ -143,22 +141,22 @@ func (s *service) handle(ctx context.Context, req *wrapperspb.StringValue) (*wra
 	return req, nil
 }
 
-// In the model, calls take no time, and nothing becomes due outside a sleep. The real times leave
-// room for that. All steps of a program fit into one second.
-const (
-	callTime = 20 * time.Millisecond // for the calls before a sleep
-	tick     = time.Millisecond      // separates what the model orders within one second
-)
+// tick separates what the model orders within one second. In the model, calls take no time. The
+// real ones do, but all steps of a program fit into one second.
+const tick = time.Millisecond
 
 // dueTime returns the real time of a timer or a TTL that the running call sets.
-func (s *service) dueTime(o op) time.Time {
-	due := s.start.Add(time.Duration(s.now+o.Seconds) * time.Second)
+func (h handler) dueTime(o op) time.Time {
+	due := h.start.Add(time.Duration(h.now+o.Seconds) * time.Second)
 	if o.Seconds <= 0 {
-		due = s.sleepAt.Add(time.Duration(o.Seconds+1) * 2 * tick)
+		due = understudy.Now(h.ctx).Add(time.Duration(o.Seconds) * time.Second)
 	}
 
 	// A timer and a TTL with the same time would run concurrently.
-	if o.Kind == putTTL {
+	if o.Kind == setTimer && o.Seconds <= 0 {
+		return due.Add(-tick)
+	}
+	if o.Kind == putTTL && o.Seconds > 0 {
 		return due.Add(tick)
 	}
 	return due
@@ -167,34 +165,26 @@ func (s *service) dueTime(o op) time.Time {
 // sleep advances the clock, and adds the timers that have fired to the trace.
 func (s *service) sleep(seconds int) {
 	s.now += seconds
-	end := s.sleepAt
-	if seconds > 0 {
-		end = s.start.Add(time.Duration(s.now) * time.Second)
-	}
-	if err := s.unit.Advance(end.Add(4 * tick).Sub(understudy.Now(s.unit.Context()))); err != nil {
+	remaining := s.start.Add(time.Duration(s.now) * time.Second).Sub(understudy.Now(s.unit.Context()))
+	if err := s.unit.Advance(max(remaining, 0) + 4*tick); err != nil {
 		s.trace.add("%v", err)
 	}
 
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for _, id := range slices.Sorted(maps.Keys(s.fired)) {
-		s.trace = append(s.trace, s.fired[id]...)
-	}
+	s.trace.addTimers(s.fired)
 	clear(s.fired)
 }
 
-// fire has a trace of its own, because timers with the same time and different keys run
-// concurrently.
+// fire has a trace of its own, because timers with different keys can run concurrently.
 func (s *service) fire(ctx context.Context, key understudy.Path) error {
 	var own trace
-	elapsed := understudy.Now(ctx).Sub(s.start)
-	own.add("timer %q fires at %d", key, elapsed/time.Second)
+	own.add("timer %q fires at %d", key, understudy.Now(ctx).Sub(s.start)/time.Second)
 	own.run(handler{s, ctx}, timerOps(string(key)), "")
 
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	id := fmt.Sprintf("%020d %s", elapsed, key)
-	s.fired[id] = append(s.fired[id], own...)
+	s.fired[string(key)] = append(s.fired[string(key)], own...)
 	return nil
 }
 
