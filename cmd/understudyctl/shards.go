@@ -327,6 +327,9 @@ have moved. adopt gives it those that were last assigned to it and that no other
 whatever data it has, and deletes its copies of slots that others serve. Every group must respond.
 If several groups were restored, restore all of them first.
 
+Two groups that were restored at different times can both forget a move between them. The first then
+needs adopt again. The command names it, and its exit code is 4.
+
 A restore makes the unsent one-way calls between the groups dead letters. If no group serves slots,
 adopt sends them. They may execute twice unless all groups were restored from one shards save.
 
@@ -350,14 +353,27 @@ drained and stopped with --drained. If such a group does own slots, they get two
 				if ok, err := c.ask(r); !ok {
 					return err
 				}
-				if _, err := r.Adopt(ctx, args[1]); err != nil {
-					return err
-				}
-				return r.printLayout(ctx)
+				return r.adopt(ctx, args[1])
 			})
 		},
 	}
 	registerDrained(cmd)
 	c.register(cmd)
 	return cmd
+}
+
+// adopt gives a group its slots back, and reports the groups that need that again.
+func (r *shardsRun) adopt(ctx context.Context, group string) error {
+	a, err := r.Adopt(ctx, group)
+	if err == nil {
+		err = r.printLayout(ctx)
+	}
+	if err != nil {
+		return err
+	}
+	for _, name := range a.Repeat {
+		err = errors.Join(err, fmt.Errorf("%w: %s has adopted its slots, but others still have no owner; "+
+			"run understudyctl shards adopt %s %s again", errDegraded, group, r.service.name, name))
+	}
+	return err
 }
