@@ -16,4 +16,12 @@ type TaskStatus struct {
 	Retrying int
 	Dead     int           // dead letters, which wait for an operator
 	Lag      time.Duration // since the oldest operation was due that waits for a place or for its keys
+
+	// LastError is the start of the error of the task's latest failed attempt, with each URL
+	// reduced to its host. It is only the name of the status code if another replica made that
+	// attempt. It is empty if Retrying and Dead are 0, or if this replica has seen no failure since
+	// it loaded its state.
+	LastError    string    `json:",omitempty"`
+	LastErrorKey string    `json:",omitempty"` // of that attempt's operation, which may have ended since
+	LastErrorAt  time.Time `json:",omitzero"`  // in the group's time
 }

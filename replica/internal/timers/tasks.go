@@ -223,6 +223,11 @@ type TaskStatus struct {
 	Retrying int           // are pending and have failed, whether they sleep, wait or run
 	Dead     int           // dead letters
 	Lag      time.Duration // since the oldest was due that waits for a place or for its keys
+
+	// The queue sees no errors, so its owner sets these fields.
+	LastError    string
+	LastErrorKey string
+	LastErrorAt  time.Time
 }
 
 // Tasks describes each declared task at nowUs, in the order of their names.

@@ -81,6 +81,11 @@ func (g *group) wantOperated(want int, action pb.DeadLetterAction, table, key st
 func wantTaskStatus(t *testing.T, c *understudytest.Cluster, want replica.TaskStatus) {
 	t.Helper()
 	got := c.Replica(c.Primary()).Status().Tasks
+	if len(got) == 1 && want.Retrying > 0 { // only a failing task has a last error
+		want.LastError = got[0].LastError
+		want.LastErrorKey = got[0].LastErrorKey
+		want.LastErrorAt = got[0].LastErrorAt
+	}
 	if len(got) != 1 || got[0] != want {
 		t.Errorf("got the tasks %+v, want %+v", got, want)
 	}

@@ -1,8 +1,10 @@
 package executor
 
 import (
+	"cmp"
 	"hash/maphash"
 	"sync"
+	"time"
 
 	"google.golang.org/grpc/status"
 
@@ -23,6 +25,15 @@ type timerErrors struct {
 
 	// When current is full it replaces previous, so the errors of ended timers need no deletion.
 	current, previous map[uint64]timerError // by timerHash
+
+	latest map[string]TimerFailure // by table, of which each declared timer has one
+}
+
+// A TimerFailure describes one failed attempt of a timer or a task.
+type TimerFailure struct {
+	At   time.Time
+	Key  string
+	Text string // the start of the error, or else the name of its status code
 }
 
 type timerError struct {
@@ -57,6 +68,13 @@ func (e *timerErrors) record(row tables.Row, t *pb.Timer, err error) {
 		e.current = map[uint64]timerError{}
 	}
 	e.current[timerHash(row, t)] = last
+
+	if e.latest == nil {
+		e.latest = map[string]TimerFailure{}
+	}
+	e.latest[row.Table] = TimerFailure{
+		At: time.UnixMicro(t.GetSetUs()).UTC(), Key: row.Key, Text: cmp.Or(last.text, status.Code(err).String()),
+	}
 }
 
 // find returns the text of the latest failure of t, the timer of a row, or "".
@@ -80,4 +98,12 @@ func (e *timerErrors) find(row tables.Row, t *pb.Timer) string {
 // returns "" if this replica has not seen that text, or has forgotten it.
 func (m *Machine) LastTimerError(row tables.Row, t *pb.Timer) string {
 	return m.timerErrors.find(row, t)
+}
+
+// LastFailure returns the latest failure that this replica has seen among the timers of a table,
+// or the zero value.
+func (m *Machine) LastFailure(table string) TimerFailure {
+	m.timerErrors.mu.Lock()
+	defer m.timerErrors.mu.Unlock()
+	return m.timerErrors.latest[table]
 }
