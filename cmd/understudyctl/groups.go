@@ -67,12 +67,17 @@ func collectGroups(names []string, collect func(name string) (*groupStatus, erro
 			defer func() { <-slots }()
 			var err error
 			if list[i], err = collect(name); err != nil {
-				list[i] = &groupStatus{Group: name, Health: unknown, Problems: []string{err.Error()}}
+				list[i] = unknownGroup(name, err)
 			}
 		})
 	}
 	wg.Wait()
 	return list
+}
+
+// unknownGroup returns the status of a group that could not be queried because of err.
+func unknownGroup(name string, err error) *groupStatus {
+	return &groupStatus{Group: name, Health: unknown, Problems: []string{err.Error()}}
 }
 
 func (l groupList) table(w *strings.Builder) {

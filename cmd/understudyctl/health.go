@@ -33,7 +33,7 @@ func (h health) err() error {
 // assess derives the group's health and history from the statuses of its replicas.
 //
 // A rollout waits for a healthy group, so trouble whose repair is a rollout must not count here.
-// serviceNotes reports it instead.
+// serviceNotices reports it instead.
 func (s *groupStatus) assess() {
 	s.Health = healthy
 	if newest := s.newest(); newest == nil {
@@ -100,7 +100,8 @@ func (s *groupStatus) assessSlots(shard *replica.ShardStatus) {
 		return
 	}
 	if shard.CededFor > stuckMoveTimeout {
-		s.addProblem(fmt.Sprintf("a move of %d slots has not finished in %v; see understudyctl shards list",
+		s.addProblem(fmt.Sprintf("a move of %d slots has not finished in %v; see understudyctl shards list and, "+
+			"if no mover is running, complete it with understudyctl shards move",
 			shard.Ceded, shard.CededFor.Round(time.Second)))
 	}
 	if shard.Suspended > 0 {

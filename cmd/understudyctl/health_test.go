@@ -41,6 +41,8 @@ func TestHealth(t *testing.T) {
 			`healthy.*tasks have been failing for minutes \(1 now\); run .* dead-letters list \S* --pending`},
 		{[]st{{Timers: replica.TimerStatus{Retrying: 3, Failing: 1}, Tasks: []replica.TaskStatus{{Retrying: 2}}}, {}},
 			`healthy.*timers or tasks have been failing .* --pending, and search the log`},
+		{[]st{{Tasks: []replica.TaskStatus{{Name: "mail", Dead: 1, LastError: "5\n03", LastErrorKey: "a.~b/c"}}}, {}},
+			`healthy.*task mail last failed for key "a/b / c": 5 03`},
 		{[]st{{Timers: replica.TimerStatus{Dead: 1}}, {}}, `healthy.*1 timers and 0 one-way calls have failed`},
 		{[]st{{State: replica.StateStatus{Enforced: true, Bytes: 9, Quota: 9}}, {}}, `healthy.*has reached its quota`},
 		{[]st{{Outbox: replica.OutboxStatus{Dead: 1}}, {}}, `healthy.*0 timers and 1 one-way calls have failed`},

@@ -63,15 +63,15 @@ func TestCommandsRejectAServerWithAnotherRole(t *testing.T) {
 func TestStatusNotesLiveReads(t *testing.T) {
 	status := &replica.Status{LiveReads: replica.LiveReadStatus{Open: 5, Queued: 2}}
 	s := groupStatus{Replicas: []replicaStatus{{Name: "a", Status: status}, {Name: "b", Status: new(replica.Status)}}}
-	if notes := s.notes(); len(notes) != 1 || !strings.Contains(notes[0], "a serves 5 live reads, of which 2 wait") {
-		t.Errorf("got the notes %q, want one about the live reads", notes)
+	if n := s.notices(); len(n) != 1 || !strings.Contains(n[0].Text, "a serves 5 live reads, of which 2 wait") {
+		t.Errorf("got the notes %q, want one about the live reads", n)
 	}
 }
 
 func TestStatusNotesAnExpiringCertificate(t *testing.T) {
 	certificate := &replica.CertificateStatus{NotAfter: time.Date(2030, 1, 2, 0, 0, 0, 0, time.UTC), Expiring: true}
 	s := groupStatus{Replicas: []replicaStatus{{Name: "a", Status: &replica.Status{Certificate: certificate}}}}
-	if notes := s.notes(); len(notes) != 1 || !strings.Contains(notes[0], "expires at 2030-01-02") {
-		t.Errorf("got the notes %q, want one about the certificate", notes)
+	if n := s.notices(); len(n) != 1 || !strings.Contains(n[0].Text, "expires at 2030-01-02") {
+		t.Errorf("got the notes %q, want one about the certificate", n)
 	}
 }

@@ -8,7 +8,6 @@ import (
 	"io"
 	"maps"
 	"slices"
-	"strconv"
 	"strings"
 	"unicode/utf8"
 
@@ -136,41 +135,6 @@ and moving slots. --timeout applies to each page. For one consistent state, scan
 		}
 		return err
 	})
-}
-
-// parseKey returns the key that an argument stands for. It formats the segments of the forms #N and
-// #"name" with understudy.Key. "##" at the start of a segment stands for "#".
-func parseKey(text string) []byte {
-	var segments []string
-	for more := true; more; {
-		var segment string
-		segment, text, more = cutSegment(text)
-		segments = append(segments, segment)
-	}
-	return []byte(strings.Join(segments, "/"))
-}
-
-// cutSegment is like strings.Cut at the slash that ends the first segment, which it formats.
-func cutSegment(text string) (segment, rest string, more bool) {
-	if strings.HasPrefix(text, `#"`) {
-		quoted, _ := strconv.QuotedPrefix(text[1:]) // Unquote fails too
-		name, err := strconv.Unquote(quoted)
-		rest, more = strings.CutPrefix(text[1+len(quoted):], "/")
-		if err == nil && (more || rest == "") {
-			return tables.Key(name), rest, more
-		}
-	}
-	segment, rest, more = strings.Cut(text, "/")
-	if value, ok := strings.CutPrefix(segment, "#"); !ok {
-		return segment, rest, more
-	} else if n, err := strconv.ParseInt(value, 10, 64); err == nil {
-		segment = tables.Key(n)
-	} else if n, err := strconv.ParseUint(value, 10, 64); err == nil {
-		segment = tables.Key(n)
-	} else if strings.HasPrefix(value, "#") {
-		segment = value
-	}
-	return segment, rest, more
 }
 
 func printJSON(w io.Writer, v any) error {

@@ -8,39 +8,41 @@ import (
 	"github.com/understudy-rpc/understudy/journal"
 )
 
-// archiveNotes describes the uploads, if any replica has an archive. They do not affect the group's
-// health, so that an outage of the bucket does not stop a script that restarts replicas.
-func (s *groupStatus) archiveNotes() (notes []string) {
+// archiveNotices describes the uploads, if any replica has an archive. They do not affect the
+// group's health, so that an outage of the bucket does not stop a script that restarts replicas.
+func (s *groupStatus) archiveNotices() (n notices) {
 	hasArchive := func(r replicaStatus) bool { return r.Status != nil && r.Status.Archive != nil }
 	if !slices.ContainsFunc(s.Replicas, hasArchive) {
 		return nil
 	}
 
-	add := func(format string, args ...any) { notes = append(notes, "archive: "+fmt.Sprintf(format, args...)) }
 	for _, r := range s.Replicas {
 		if r.Status == nil {
 			continue
 		}
 		a := r.Status.Archive
 		if a == nil {
-			add("%s uploads nothing as the primary; set -archive there too", r.Name)
+			n.add(severityWarning, "archive: %s uploads nothing as the primary; set -archive there too", r.Name)
 			continue
 		}
 
 		if r.Name == s.Primary {
-			add("%s", describeUploads(a))
+			n.add(severityNote, "archive: %s", describeUploads(a))
 		}
 		if a.Error != "" {
-			add("error at %s: %s", r.Name, a.Error)
+			n.add(severityWarning, "archive: error at %s: %s; repair the cause without a restart if you can, "+
+				"because the replica retries by itself", r.Name, a.Error)
 		}
 		if a.Gaps > 0 {
-			add("gaps found by %s: %d; the last: %s", r.Name, a.Gaps, a.LastGap)
+			n.add(severityWarning, "archive: gaps found by %s: %d; the last: %s; "+
+				"understudyctl snapshot status shows what can be restored", r.Name, a.Gaps, a.LastGap)
 		}
 		if a.FailedAudits > 0 {
-			add("failed audits at %s: %d; the last: %s", r.Name, a.FailedAudits, a.LastFailedAudit)
+			n.add(severityWarning, "archive: failed audits at %s: %d; the last: %s; "+
+				"find out what else deletes or writes the archive's objects", r.Name, a.FailedAudits, a.LastFailedAudit)
 		}
 	}
-	return notes
+	return n
 }
 
 func describeUploads(a *journal.ArchiveStatus) string {

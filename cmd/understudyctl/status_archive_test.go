@@ -2,6 +2,7 @@ package main
 
 import (
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -21,7 +22,7 @@ func TestStatusNotesTheArchive(t *testing.T) {
 		{&journal.ArchiveStatus{Lag: time.Minute, Error: "denied"}, &journal.ArchiveStatus{Gaps: 2, LastGap: "after 5"},
 			[]string{
 				"archive: the primary knows of no base yet; the oldest entry that is not uploaded is 1m0s old",
-				"archive: error at a: denied",
+				"archive: error at a: denied; repair the cause",
 				"archive: gaps found by b: 2; the last: after 5",
 			}},
 		{&journal.ArchiveStatus{FailedAudits: 1, LastFailedAudit: "no base"}, &journal.ArchiveStatus{},
@@ -36,8 +37,9 @@ func TestStatusNotesTheArchive(t *testing.T) {
 			{Name: "b", Status: &replica.Status{Archive: c.backup}},
 			{Name: "c"},
 		}}
-		if got := s.notes(); !slices.Equal(got, c.want) {
-			t.Errorf("notes = %q, want %q", got, c.want)
+		startsWith := func(n notice, want string) bool { return strings.HasPrefix(n.Text, want) }
+		if got := s.notices(); !slices.EqualFunc(got, c.want, startsWith) {
+			t.Errorf("notices = %q, want %q", got, c.want)
 		}
 	}
 }

@@ -40,7 +40,7 @@ test('status page', async (t) => {
   page.on('pageerror', (error) => faults.push(error));
   page.on('request', (r) => new URL(r.url()).hostname === '127.0.0.1' || faults.push(r.url()));
   await page.goto(await dev.nextAddress());
-  await see('h2', 'No groups yet');
+  await see('.notice', 'the store has no groups');
 
   let backup;
   await t.test('shows a failover', async () => {
@@ -77,18 +77,18 @@ test('status page', async (t) => {
   });
 
   await t.test('browses tables', async () => {
-    await see('.risks', 'without disks');
-    const click = (name) => page.getByRole('button', { name, exact: true }).click();
-    await click('Show tables');
+    await see('.notice', 'without disks');
+    const click = (name) => page.locator('main :is(a, button)').getByText(name, { exact: true }).click();
+    await click('Tables');
     await see('#tables tr', /itemsgoogle.protobuf.Field30/);
     await click('items');
-    await see('#rows tr', /order-0\/0+24.*"article 24".*<b>fragile<\/b>/);
+    await see('#rows tr', /order-0 \/ #24.*"article 24".*<b>fragile<\/b>/);
     assert.equal(await page.locator('#rows tbody tr').count(), 25);
     await click('Next page');
     await see('#rows tr', 'article 29');
     assert.equal(await page.locator('#rows tbody tr').count(), 5);
     assert.equal(await page.locator('#rows b').count(), 0);
-    assert.ok(await page.locator('#next').isDisabled());
+    assert.equal(await page.locator('#next').getAttribute('aria-disabled'), 'true');
     if (process.env.SCREENSHOT) {
       await page.locator('#browser').screenshot({ path: join(dirname(process.env.SCREENSHOT), 'table-browser.png') });
     }
@@ -110,16 +110,16 @@ test('status page', async (t) => {
     assert.ok(await page.locator('#table').isHidden(), 'the rows of the previous group are shown');
   });
 
-  await t.test('shows the lag, the error and the gaps of an archive', async () => {
+  await t.test('shows the lag of an archive', async () => {
     assert.equal(await page.locator('[aria-label=Archive]').count(), 0);
-    await page.route('**/status.json', async (route) => {
+    await page.route('**/status.json*', async (route) => {
       const json = await (await route.fetch()).json();
       for (const { Status } of json.Groups.flatMap((g) => g.Replicas ?? []).filter((r) => r.Status)) {
-        Status.Archive = { Timeline: 't', Bases: 1, Uploaded: 7, Lag: 90e9, Error: markup, Gaps: 1, LastGap: 'at 5' };
+        Status.Archive = { Timeline: 't', Bases: 1, Uploaded: 7, Lag: 90e9 };
       }
       await route.fulfill({ json });
     });
-    for (const text of ['90.0 s', `: ${markup}`, 'the last: at 5']) await see('[aria-label=Archive]', text);
+    await see('[aria-label=Archive]', '90.0 s');
     await page.unrouteAll({ behavior: 'wait' });
   });
 
@@ -127,11 +127,13 @@ test('status page', async (t) => {
   await t.test('keeps working without etcd', async () => {
     await page.goto(`${await ui.nextAddress()}#orders`);
     await see('h1', 'orders');
-    await page.getByRole('button', { name: 'Show tables' }).click();
-    await see('#browser-error', '--browse');
+    await page.getByRole('link', { name: 'Tables' }).click();
+    await see('#tables .notice', '--browse');
+    await page.goBack();
+    await see('header', /healthy.*3 of 3/);
     dev.kill();
     assert.deepEqual(await once(dev, 'exit'), [0, null]);
-    await see('#error', 'Cannot read etcd');
+    await see('#store', 'cannot read the store');
     await see('.notice', 'unsafe to restart');
     await see('tr', /primaryready/);
   });

@@ -12,7 +12,7 @@ import (
 	"strings"
 )
 
-//go:embed index.html page.css page.js
+//go:embed index.html page.css *.js
 var assets embed.FS
 
 // policy forbids external assets, inline scripts, framing, and the parsing of strings as HTML.
@@ -20,15 +20,17 @@ const policy = "default-src 'none'; script-src 'self'; style-src 'self'; connect
 	"base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'"
 
 // Handler serves the page, the result of status as /status.json, and that of browse as
-// /tables.json. It calls them concurrently.
+// /tables.json. It calls them concurrently, with the query of the request.
 //
 // To prevent DNS rebinding, a request must address an IP address, localhost or one of hosts.
-func Handler(status func() any, browse func(context.Context, url.Values) (any, error), hosts []string) http.Handler {
+func Handler(
+	status func(url.Values) any, browse func(context.Context, url.Values) (any, error), hosts []string,
+) http.Handler {
 	mux := http.NewServeMux()
 	mux.Handle("GET /", http.FileServerFS(assets))
-	mux.HandleFunc("GET /status.json", func(w http.ResponseWriter, _ *http.Request) {
+	mux.HandleFunc("GET /status.json", func(w http.ResponseWriter, r *http.Request) {
 		w.Header().Set("Content-Type", "application/json")
-		_ = json.NewEncoder(w).Encode(status()) // fails only if the browser has disconnected
+		_ = json.NewEncoder(w).Encode(status(r.URL.Query())) // fails only if the browser has disconnected
 	})
 	mux.HandleFunc("GET /tables.json", func(w http.ResponseWriter, r *http.Request) {
 		// Another site cannot read the response, but could add to the operator's audit log.

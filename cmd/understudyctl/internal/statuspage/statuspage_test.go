@@ -3,12 +3,13 @@ package statuspage
 import (
 	"net/http"
 	"net/http/httptest"
+	"net/url"
 	"strings"
 	"testing"
 )
 
 func TestHandlerRejectsWritesAndForeignHosts(t *testing.T) {
-	h := Handler(func() any { return nil }, nil, []string{"ops.example"})
+	h := Handler(func(url.Values) any { return nil }, nil, []string{"ops.example"})
 	for request, want := range map[string]int{
 		"GET localhost:7380/":               http.StatusOK,
 		"GET [::1]:7380/page.js":            http.StatusOK,

@@ -1,0 +1,272 @@
+package main
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/replica"
+)
+
+// A notice tells an operator one fact about a group and, after a semicolon, any remedy. The command
+// status and the status page both show the result of groupStatus.notices, and derive none of their
+// own.
+type notice struct {
+	Severity severity
+	Text     string
+}
+
+// severity says how prominently the status page shows a notice.
+type severity string
+
+const (
+	severityProblem severity = "problem" // the group is not healthy because of it
+	severityWarning severity = "warning" // it needs attention, but leaves the group healthy
+	severityNote    severity = "note"    // it needs no action
+)
+
+type notices []notice
+
+// add appends a notice of one line. The arguments may be untrusted.
+func (n *notices) add(s severity, format string, args ...any) {
+	*n = append(*n, notice{s, oneLine(fmt.Sprintf(format, args...))})
+}
+
+const downAdvice = `the group is down: all in-sync replicas have stopped or cannot reach etcd; start them;
+if a journal refuses a new release, start the old one, and stop one replica at a time;
+if none of them comes back, pass the newest journal (see inspect) or snapshot to snapshot restore;
+only if neither is left, discard the data with understudyctl replace-group`
+
+// notices returns everything that an operator should know about the group.
+func (s *groupStatus) notices() notices {
+	n := s.groupNotices()
+	for _, text := range s.Problems {
+		n.add(severityProblem, "%s", text)
+	}
+	n = append(n, s.serviceNotices()...)
+	for _, r := range s.Replicas {
+		if r.Status != nil {
+			n = append(n, s.workNotices(r)...)
+			n = append(n, s.replicaNotices(r)...)
+		}
+	}
+	return append(n, s.archiveNotices()...)
+}
+
+// groupNotices describes the group as a whole, and needs no replica that responds.
+func (s *groupStatus) groupNotices() (n notices) {
+	switch {
+	case s.Reserved:
+		n.add(severityProblem,
+			"the name is reserved for %s: start the replicas, and repeat that command if it has ended", s.reservedFor)
+	case s.Down:
+		n = append(n, notice{severityProblem, downAdvice})
+	case len(s.Replicas) > 0 && s.newest() == nil:
+		// A registration outlives its process by seconds, so the record can still look healthy.
+		n.add(severityProblem, "no replica responds, so only the store's record is known; start the replicas or, "+
+			"if they run, check the network and the certificates for their peer ports")
+	}
+
+	if len(s.Skipped) > 0 {
+		n.add(severityNote, "skipped entries: %s", strings.Join(s.Skipped, ", "))
+	}
+	isOld := func(r replicaStatus) bool { return r.Protocol <= s.Protocol }
+	if len(s.Replicas) > 0 && !slices.ContainsFunc(s.Replicas, isOld) {
+		n.add(severityWarning, "%s", s.upgradeAdvice())
+	}
+	return n
+}
+
+// upgradeAdvice returns the next step for a group whose replicas all support the next protocol.
+func (s *groupStatus) upgradeAdvice() string {
+	next := s.Protocol + 1
+	isKnown := next <= wire.Protocol
+
+	clients := "once all Go clients are upgraded,"
+	if isKnown && wire.ClientProtocolOf(next) == s.ClientProtocol {
+		clients = "the clients need no upgrade, so"
+	}
+	return fmt.Sprintf("all replicas support a newer protocol; %s run understudyctl finalize-upgrade %s",
+		clients, s.Group)
+}
+
+// serviceNotices describes the service's work that stays undone. Each cause has an alert, and its
+// repair may be a new release or more memory.
+func (s *groupStatus) serviceNotices() (n notices) {
+	st := s.newest()
+	if st == nil {
+		return nil
+	}
+
+	if st.State.Enforced && st.State.Bytes >= st.State.Quota {
+		n.add(severityWarning, "the state has reached its quota, so calls that grow it fail; "+
+			"delete rows, or add memory")
+	}
+	if st.Timers.Failing > 0 {
+		n.add(severityWarning, "%s", s.describeFailing(st))
+	}
+	if st.Timers.Dead > 0 || st.Outbox.Dead > 0 {
+		n.add(severityWarning, "%d timers and %d one-way calls have failed; run understudyctl dead-letters list %s",
+			st.Timers.Dead, st.Outbox.Dead, s.Group)
+	}
+	for _, m := range st.Migrations {
+		if m.Started && m.Blocked != "" {
+			n.add(severityWarning, "migration %s is failing: %s; correct the row, or deploy a release that converts it",
+				m.Name, m.Blocked)
+		}
+	}
+	return n
+}
+
+// workNotices describes the migrations, tasks and timers that a replica runs.
+func (s *groupStatus) workNotices(r replicaStatus) (n notices) {
+	st := r.Status
+	for _, m := range st.Migrations {
+		switch {
+		case m.Done || r.Name != s.Primary:
+		case m.Started:
+			n.add(severityNote, "migration %s has converted %d rows", m.Name, m.Rows)
+		case m.Blocked != "":
+			n.add(severityNote, "migration %s is %s", m.Name, m.Blocked)
+		}
+	}
+	for _, t := range st.Tasks {
+		n = append(n, s.taskNotices(t)...)
+	}
+	if retrying := retryingTimers(st); retrying > 0 {
+		n.add(severityWarning, "%d of %d pending timers are being retried; %s",
+			retrying, st.Timers.Pending, searchLogAdvice(st))
+	}
+	if st.Timers.Lag > time.Minute {
+		n.add(severityWarning, "timers fire up to %v late; look for blocked keys and slow handlers",
+			st.Timers.Lag.Round(time.Second))
+	}
+	return n
+}
+
+// taskNotices describes a task that has pending or failed operations.
+func (s *groupStatus) taskNotices(t replica.TaskStatus) (n notices) {
+	counts := fmt.Sprintf("task %s: %d running, %d waiting, %d being retried",
+		t.Name, t.Running, t.Waiting, t.Retrying)
+	if t.Lag >= time.Second {
+		counts += fmt.Sprintf(", up to %v late", t.Lag.Round(time.Second))
+	}
+	if t.Retrying > 0 {
+		n.add(severityWarning, "%s; %s", counts, s.listPendingAdvice())
+	} else if t.Running+t.Waiting > 0 {
+		n.add(severityNote, "%s", counts)
+	}
+
+	if t.LastError != "" {
+		n.add(severityWarning, "task %s last failed for %s: %s", t.Name, describeKey(t.LastErrorKey), t.LastError)
+	}
+	return n
+}
+
+// replicaNotices describes a replica that has responded.
+func (s *groupStatus) replicaNotices(r replicaStatus) (n notices) {
+	st := r.Status
+	riskSeverity := severityWarning
+	if s.Development { // it is meant to lose its state
+		riskSeverity = severityNote
+	}
+	for _, risk := range st.Risks {
+		n.add(riskSeverity, "%s", risk)
+	}
+
+	if p := st.Restart; p != nil {
+		n.add(severityNote, "%s has been restarting for %v: %s",
+			r.Name, p.Elapsed.Round(time.Second), describeRestart(p))
+	}
+	if t := st.Transfer; t != nil {
+		n.add(severityNote, "%s is joining: %s, %.1f MiB of state received, %d entries to replay",
+			r.Name, t.Phase, float64(t.CheckpointBytes)/(1<<20), t.Backlog)
+	}
+	if l := st.LiveReads; l.Open > 0 {
+		n.add(severityNote, "%s serves %d live reads, of which %d wait for a processor", r.Name, l.Open, l.Queued)
+	}
+	for _, b := range st.Backups {
+		if b.DelaysCalls {
+			n.add(severityNote, "calls wait for %s, whose round trips take %v",
+				b.Name, b.RoundTrip.Round(time.Millisecond))
+		}
+	}
+	if st.ThrottledBy != "" {
+		n.add(severityNote, "%s delays calls so that %s can catch up", r.Name, st.ThrottledBy)
+	}
+	if c := st.Certificate; c != nil && c.Expiring {
+		n.add(severityWarning, "%s has a peer certificate that expires at %s; renew it",
+			r.Name, c.NotAfter.Format(time.RFC3339))
+	}
+	if st.Ineligible != "" {
+		n.add(severityNote, "%s is %s", r.Name, st.Ineligible)
+	}
+	for _, k := range st.BlockedKeys {
+		n.add(severityNote, "%s: %s holds %s; %d calls have waited up to %v",
+			r.Name, k.Holder, describeKey(k.Key), k.Waiters, k.Waited.Round(time.Millisecond))
+	}
+	if p := st.LastWarning; !p.At.IsZero() {
+		n.add(severityNote, "last warning of %s at %s: %s", r.Name, clockTime(p.At), p.Text)
+	}
+	return n
+}
+
+// describeKey names a stored key in a sentence. The empty key stands for all keys.
+func describeKey(key string) string {
+	if key == "" {
+		return "all keys"
+	}
+
+	shown := showKey(key)
+	if strings.Contains(shown, `"`) { // it has quoted names, which a second quoting would obscure
+		return fmt.Sprintf("key %.80s", shown)
+	}
+	return fmt.Sprintf(`key "%.80s"`, shown)
+}
+
+func searchLogAdvice(st *replica.Status) string {
+	return fmt.Sprintf(`search the log of %s for "timer failed"`, st.Name)
+}
+
+func (s *groupStatus) listPendingAdvice() string {
+	return fmt.Sprintf("run understudyctl dead-letters list %s --pending", s.Group)
+}
+
+// describeFailing names the places that have the errors of the timers and tasks that keep failing.
+func (s *groupStatus) describeFailing(st *replica.Status) string {
+	subject := "timers"
+	advice := searchLogAdvice(st)
+	switch timers := retryingTimers(st); {
+	case timers == 0:
+		subject = "tasks"
+		advice = s.listPendingAdvice()
+	case timers < st.Timers.Retrying:
+		subject = "timers or tasks"
+		advice = s.listPendingAdvice() + ", and " + advice
+	}
+	return fmt.Sprintf("%s have been failing for minutes (%d now); %s", subject, st.Timers.Failing, advice)
+}
+
+// retryingTimers returns the number of timers that are being retried, and belong to no task.
+func retryingTimers(st *replica.Status) int {
+	n := st.Timers.Retrying
+	for _, t := range st.Tasks {
+		n -= t.Retrying
+	}
+	return max(n, 0) // the two counts are from different moments
+}
+
+func describeRestart(p *replica.RestartStatus) string {
+	switch p.Phase {
+	case replica.RestartReading:
+		return "reading its journal"
+	case replica.RestartRefused:
+		return "its journal refuses this release"
+	case replica.RestartRestoring:
+		return fmt.Sprintf("restoring its checkpoint, %.1f of %.1f MiB", float64(p.RestoredBytes)/(1<<20),
+			float64(p.CheckpointBytes)/(1<<20))
+	}
+	return fmt.Sprintf("%s, %d of %d entries replayed", p.Phase, p.Replayed, p.Entries)
+}

@@ -1,0 +1,164 @@
+// Checks that the table browser shows and finds keys as their owner wrote them.
+import assert from 'node:assert/strict';
+import { test } from 'node:test';
+import { client, ctl, eventually, open, pageURL, phone, picture, see, serve } from './deployment.mjs';
+
+/** @import { Page } from 'playwright-core' */
+
+/**
+ * store starts a group whose table accounts has the keys. The value of each row is "row INDEX".
+ * @param {string} group
+ * @param {(string | number)[][]} keys
+ * @returns {Promise<string>} the address of the table
+ */
+async function store(group, keys) {
+  serve(group);
+  await eventually(() => client(group, 'call', 'Store', JSON.stringify(keys)));
+  return `${pageURL}#${group}&table=accounts`;
+}
+
+/**
+ * readRows performs an action that loads rows, and returns each key and value as it is rendered.
+ * @param {Page} page
+ * @param {() => Promise<unknown>} action
+ * @returns {Promise<string[][]>}
+ */
+async function readRows(page, action) {
+  await Promise.all([page.waitForResponse('**/tables.json*table=*'), action()]);
+  await page.locator('#rows[aria-busy=false]').waitFor();
+  return page.locator('#rows tbody tr').evaluateAll((rows) => rows.map((r) => [...r.cells].map((c) => c.innerText)));
+}
+
+/**
+ * @param {Page} page
+ * @param {string} text
+ * @returns {Promise<string[][]>}
+ */
+async function search(page, text) {
+  await page.getByLabel('Key', { exact: true }).fill(text);
+  return readRows(page, () => page.keyboard.press('Enter'));
+}
+
+/**
+ * searchAll is like search, but reads all pages.
+ * @param {Page} page
+ * @param {string} text
+ * @returns {Promise<string[][]>}
+ */
+async function searchAll(page, text) {
+  const rows = await search(page, text);
+  while (await page.locator('#next').getAttribute('aria-disabled') === 'false') {
+    rows.push(...await readRows(page, () => page.locator('#next').click()));
+  }
+  return rows;
+}
+
+/** @type {(root: (string | number)[], n: number) => (string | number)[][]} */
+const numbered = (root, n) => Array.from({ length: n }, (_, i) => [...root, i]);
+
+test('random names are found by what the page shows', async (t) => {
+  const pieces = ['a', 'B', '7', '/', ' / ', '.', '~', 'É', 'e\u0301', ' ', '  ', '#', '"', '&', '%', '+', '\t', 'שם',
+    '<b>', '</td>', '<img src=x onerror=alert(1)>'];
+  let seed = 137;
+  /** @type {(n: number) => number} */
+  const random = (n) => (seed = (seed * 48271) % 2147483647) % n;
+  /** @type {() => string} */
+  const name = () => Array.from({ length: 1 + random(4) }, () => pieces[random(pieces.length)]).join('');
+  const drawn = Array.from({ length: 80 }, () => [name(), name(), random(100) - 50].slice(0, 1 + random(3)));
+  const keys = [...new Map(drawn.map((key) => [JSON.stringify(key), key])).values()];
+
+  const page = await open(t, await store('random', keys));
+  await see(page, '#rows td', 'row');
+  const rows = await searchAll(page, '');
+  assert.equal(new Set(rows.map(([key]) => key)).size, keys.length);
+  for (const row of rows) {
+    const found = await search(page, row[0]);
+    assert.deepEqual(found.filter(([key]) => key === row[0]), [row]);
+    assert.equal(await page.locator('main :is(b, img)').count(), 0);
+  }
+  t.diagnostic(`found ${rows.length} keys`);
+});
+
+test('names are found as they were typed', async (t) => {
+  const url = await store('typed', [['BTC/USD'], ['St.Étienne'], ['#7'], [7], ['a  b'], ['user200', 'x'],
+    ['EUR/USD'], ...numbered(['EUR/USD'], 30), ['EUR', 'USD'], ...numbered(['EUR', 'USD'], 24)]);
+  const page = await open(t, url);
+  await see(page, '#rows td', 'row');
+  for (const [text, want] of Object.entries({
+    'BTC/USD': ['BTC/USD'], 'St.Étienne': ['St.Étienne'], '#7': ['"#7"', '#7'], 'a  b': ['a  b'],
+    'user200/': ['user200 / x'], 'EUR/USD / #3': ['EUR/USD / #3'], 'a b': [],
+  })) {
+    assert.deepEqual((await search(page, text)).map(([key]) => key), want);
+  }
+
+  // The pages continue from one meaning of the text to the other.
+  const both = (await searchAll(page, 'EUR/USD')).map(([key]) => key);
+  assert.equal(both.length, 56);
+  assert.equal(new Set(both).size, 56);
+});
+
+test('the keyboard keeps its focus, and the address has the table, the key and the page', async (t) => {
+  await store('keyboard', numbered(['BTC/USD', 'orders'], 30));
+  const page = await open(t, `${pageURL}#keyboard`);
+  /** @type {() => Promise<string>} */
+  const focused = () => page.evaluate(() => document.activeElement.ariaLabel ?? document.activeElement.textContent);
+  /** @type {(label: string) => Promise<void>} */
+  const tabTo = async (label) => {
+    for (let i = 0; i < 30 && await focused() !== label; i++) await page.keyboard.press('Tab');
+    assert.equal(await focused(), label);
+  };
+  /** @type {() => Promise<string[][]>} */
+  const enter = () => readRows(page, () => page.keyboard.press('Enter'));
+
+  await see(page, '#heading', 'healthy');
+  await tabTo('Tables');
+  await page.keyboard.press('Enter');
+  await see(page, '#tables a', 'accounts');
+  assert.equal(await focused(), 'Tables');
+  await tabTo('accounts');
+  await enter();
+  assert.equal(await page.locator(':focus').getAttribute('id'), 'table-name');
+
+  await tabTo('Key');
+  await page.keyboard.type('BTC/USD', { delay: 200 }); // across an update
+  const first = await enter();
+  assert.equal(await focused(), 'Key');
+  await picture(page, 'keys');
+  await tabTo('Next page');
+  const second = await enter();
+  assert.deepEqual([first.length, second.length, await focused()], [25, 5, 'Next page']);
+
+  assert.deepEqual(await readRows(page, () => page.reload()), second);
+  assert.equal(await page.locator('#key').inputValue(), 'BTC/USD');
+  await tabTo('Previous page');
+  assert.deepEqual(await enter(), first);
+  assert.equal(await focused(), 'Previous page');
+  assert.deepEqual(await readRows(page, () => page.goBack()), second);
+});
+
+test('a tap on a phone shows the rows', async (t) => {
+  await store('phone', [...numbered(['St.Étienne'], 30), ['St.Étienne', 'x'.repeat(200)]]);
+  const page = await open(t, `${pageURL}#phone`, phone);
+  await page.getByRole('link', { name: 'Tables' }).tap();
+  await readRows(page, () => page.getByRole('link', { name: 'accounts' }).tap());
+  const { y, height } = await page.locator('#rows tbody tr').first().boundingBox();
+  assert.ok(y >= 0 && y + height <= phone.viewport.height, `the first row is at ${y}`);
+  await picture(page, 'keys-phone');
+
+  await readRows(page, () => page.getByRole('button', { name: 'Next page' }).tap());
+  await see(page, '#rows code', 'xxx');
+  assert.equal(await page.evaluate(() => document.documentElement.scrollWidth), phone.viewport.width);
+});
+
+test('a search in the wrong shard leads to the right one', async (t) => {
+  for (const shard of ['s1', 's2']) serve('bank', '-shard', shard);
+  await eventually(() => ctl('shards', 'init', 'bank', 'bank.s1', 'bank.s2', '--yes'));
+  // Each shard owns one meaning of the text BTC/USD.
+  await ctl('shards', 'move', 'bank', 'bank.s1', '--key', 'BTC');
+  await ctl('shards', 'move', 'bank', 'bank.s2', '--key', '#"BTC/USD"');
+  await client('bank', 'call', 'Open', 'BTC/USD');
+
+  const page = await open(t, `${pageURL}#bank.s1&table=accounts&key=BTC/USD`);
+  await page.locator('#rows').getByRole('link', { name: 'bank.s2' }).click();
+  await see(page, '#rows tr', 'BTC/USD"BTC/USD"');
+});
