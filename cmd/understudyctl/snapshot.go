@@ -175,7 +175,7 @@ func newSnapshotStatus() *cobra.Command {
 
 Given an archive, it downloads and verifies every object. It prints the restorable ranges of each
 timeline, with their releases. If objects are damaged or missing, it names them and exits with code 1.
---timeout defaults to one hour.
+A timeline that was superseded before it got a base causes only a warning.
 
 ` + archiveHelp,
 		Example: `  understudyctl snapshot status greeter.snap --output json

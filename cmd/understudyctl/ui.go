@@ -24,7 +24,8 @@ func newUI(flags *globalFlags) *cobra.Command {
 		Use:   "ui [GROUP...]",
 		Short: "Serve a live, read-only status page",
 		Long: `ui serves a status page for the named groups, or for all groups in etcd, until interrupted. The page
-has no login and shows the names of blocked keys, so it listens on loopback by default.
+has no login, and shows blocked keys and the keys and errors of failing tasks, so it listens on
+loopback by default.
 
 With --browse and an operator certificate, everyone who can open the page can also read all rows.`,
 		RunE: func(cmd *cobra.Command, args []string) error {
