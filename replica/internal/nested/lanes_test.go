@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -251,6 +252,46 @@ func TestCallForAHealthyShardLeavesAtOnceBesideADeadOne(t *testing.T) {
 			time.Sleep(2 * time.Millisecond) // Deliver takes one
 			s.wantExecuted(healthy)
 		}
+		s.stop()
+	})
+}
+
+func TestRoundsDoNotExamineTheCallsForDeadShards(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const stuck, healthy = 500, 0
+		s := newShardedService(t)
+		s.locked(func() {
+			s.isDead["a"] = true
+			s.isDead["c"] = true
+			s.owners[healthy] = "b"
+			for id := 1; id <= stuck; id += 2 {
+				s.owners[id] = "c"
+			}
+		})
+		for id := range stuck {
+			s.send(flow{slot: 1 + id})
+		}
+		time.Sleep(time.Second)
+
+		// A round asks a pause about each call that it examines.
+		var examined atomic.Int64
+		resume, err := s.sender.Pause(t.Context(), func(tables.Row, string) bool {
+			examined.Add(1)
+			return false
+		})
+		if err != nil {
+			t.Fatal(err)
+		}
+		for range 100 {
+			s.send(flow{slot: healthy})
+			time.Sleep(10 * time.Millisecond)
+		}
+		if got, limit := examined.Load(), int64(20*stuck); got > limit {
+			t.Errorf("the rounds of a second examined %d calls, want at most %d", got, limit)
+		}
+
+		s.wantExecuted(flow{slot: healthy})
+		resume()
 		s.stop()
 	})
 }
