@@ -491,7 +491,7 @@ func TestHandoverWithRoundTripsOf400ms(t *testing.T) {
 	}
 }
 
-// runDistantLayout runs the layout of docs/operations/availability.md, in which replica 2 is distant.
+// runDistantLayout runs the layout of docs/operations/availability.md, where replica 2 is distant.
 func runDistantLayout(t *testing.T, isMarked bool, f func(*testing.T, *slowGroup)) {
 	opts := []understudytest.Option{withQuorumCommit}
 	if isMarked {
