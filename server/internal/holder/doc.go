@@ -21,6 +21,11 @@
 //
 // The holder needs Linux 5.9, on amd64 or arm64, and no privilege.
 //
+// It outlives the replica while it frees the memory. A supervisor can restart the replica at once,
+// but must wait for the holder before it removes their cgroup. An installer must rename a new
+// binary over the old one, because overwriting it fails with "text file busy" for that time. In a
+// container, PID 1 must be the replica or must reap orphans, or each restart leaves a zombie.
+//
 // It does not help if the replica dumps core, which can keep the sockets open for seconds, or if a
 // container's init dies. gdb misses breakpoints if it starts the replica. Before Linux 5.16, a
 // seccomp filter that kills the holder kills the replica too; that follows from the kernel's
