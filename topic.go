@@ -30,8 +30,8 @@ import (
 // [Topic.Delete]. A subscriber whose position belongs to a discarded event therefore gets an error.
 // Kept events keep their numbers, except those that a promoted replica has appended after its
 // mismatch. All numbers are below 2^53. Do not use them to count events. After a loss other than
-// a restore, a call that was waiting for a side effect can reuse a number; see
-// rule S20 in docs/internals/streams.md.
+// a restore, a call that was waiting for a side effect can reuse a number, because a new
+// primary serves without waiting for such calls to end.
 //
 // A Topic consists of two tables, and the rules of [Table] apply: it holds no data, is safe for
 // concurrent use, and commits or rolls back with the call. One of the call's keys must cover key,
