@@ -49,6 +49,11 @@ type overloadRun struct {
 
 // Overload prints the goodput at three times the capacity as name=value lines.
 //
+// It measures each system's capacity with 8 callers in a closed loop. It then offers 0.7 and three
+// times that, with Poisson arrivals and a deadline of 1 s. The handler either sleeps for 5 ms on
+// one key, or computes for a few milliseconds on one of 1,024 keys. The figures include the onset
+// of the load.
+//
 // All figures but the first are Understudy's, with the worse of the two handlers:
 //
 //   - HANDLER_SYSTEM_goodput_x_capacity: Successes per second at three times the capacity, divided

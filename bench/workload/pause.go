@@ -19,7 +19,7 @@ import (
 
 const pauseTrialTimeout = 3 * time.Minute
 
-// pauseBench is one run of the pause benchmark. README.md defines its figures.
+// pauseBench is one run of the pause benchmark. [Pause] defines its figures.
 type pauseBench struct {
 	runs, slowRuns int
 	mib, sessions  int
@@ -74,6 +74,48 @@ func (b *pauseBench) parts() []benchPart {
 
 // Pause prints how long calls wait for a failover of the production setup, beside hashicorp/raft,
 // as name=value lines.
+//
+// The group has three replicas with synced journals, a keyed table and a read-only method.
+// BENCHFLAGS='-only fake,kill' selects parts.
+//
+// The part fake runs ../pause in fake time, without TLS. Each figure is the latency of one write
+// that begins with the failure, at the worst of five instants between two heartbeats:
+//
+//   - silent_client_pause_ms: The primary is killed while another client is frozen, idle or
+//     reading. The writer is a library or a stock client.
+//   - lost_machine_pause_ms: The primary and a reading client fall silent together, with the same
+//     writers.
+//   - journal_pause_ms: The primary is killed. The writer is a library client.
+//
+// The other parts run server.Main with mutual TLS, and form a new group for each trial. 16 callers
+// share four library clients, and wait 2 ms after each call. A pause is their slowest call, and a
+// figure is the median over the trials. A trial fails if a call fails, or if a write is lost or
+// repeated. The prefix tight_ marks a failure timeout or an election timeout of 100 ms.
+//
+//   - kill (kill_pause_ms, tight_kill_pause_ms): SIGKILL of the primary.
+//   - hang (hang_pause_ms, tight_hang_pause_ms): SIGSTOP of the primary.
+//   - raft (those four, with the prefix raft_): The same faults and load with hashicorp-tls-disk.
+//     Its client tries the next server after 500 ms, or 100 ms if tight, and may repeat a write.
+//   - handover (handover_pause_ms): A handover.
+//   - rows (rows_pause_ms, rows_both_pause_ms, huge_rows_pause_ms): With 1 GiB of rows of 1 KiB, a
+//     kill of the primary; of its memory holder too; and of both in huge pages.
+//   - crash (rows_panic_pause_ms, rows_stock_pause_ms): With those rows, a panic of the primary,
+//     outside a handler; and a kill, with stock clients that enter at the primary and retry every
+//     5 ms.
+//   - sessions (sessions_pause_ms): A kill with 1,000 clients that the callers use in turn.
+//   - frozen (frozen_client_pause_ms): A kill just after SIGSTOP of a second client, which was
+//     reading.
+//   - reads (healthy_read_, hung_backup_read_ and below_floor_read_, each with p50_ms, p99_ms and
+//     slowest_ms): Reads for 1.5 s in a healthy group, from SIGSTOP of one backup, and from 1.5 s
+//     after that of the other.
+//   - clients: The clients for Node and Python, under the load that pause_clients.go describes.
+//
+// For huge_rows_, the primary moves its memory to huge pages with MADV_COLLAPSE, which needs Linux
+// 6.1 and changes no setting. The suffixes resident_mib and in_huge_pages_mib show the effect. If
+// the kernel's transparent huge pages are set to always, all trials have them.
+//
+// All processes share the machine's cores, which lengthens the pause with many sessions. Memory
+// holders exit as orphans, so their CPU time counts as that of other processes.
 func Pause(args []string, out, errOut io.Writer) error {
 	b := &pauseBench{out: out, progress: errOut}
 	var only string

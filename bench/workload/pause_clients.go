@@ -63,6 +63,28 @@ func killEntry(_ context.Context, g *stock.Group) error {
 }
 
 // measureClients prints the figures of the Node and Python clients, beside those of round robin.
+//
+// Four processes call one group over mutual TLS: the Node and Python clients of examples, and round
+// robin in each language, from test/harness/stock/clients. Each starts a write every 20 ms, up to
+// 32 at a time, and has three subscribers of all writes. A Go process commands them, and measures
+// the times. A trial fails if a call fails, or if a write or a subscriber's event is lost or
+// repeated. The first run installs Node and grpcio.
+//
+// These are the trials:
+//
+//   - hang_primary, hang_backup: SIGSTOP of the replica that the first two clients call, in that
+//     role, until all clients have recovered.
+//   - kill: SIGKILL of that replica, as the primary.
+//   - restart: A rolling restart that waits for readiness.
+//
+// It prints these figures, and the same with python_ for node_:
+//
+//   - node_TRIAL_ms, node_round_robin_TRIAL_ms: The slowest write.
+//   - node_TRIAL_stale_ms, node_round_robin_TRIAL_stale_ms: The longest time in which one of the
+//     subscribers receives nothing.
+//   - node_TRIAL_x_round_robin, node_TRIAL_extra_ms: The ratio of the two slowest writes within a
+//     trial, and their difference.
+//   - node_hang_x_round_robin: The higher of the median ratios of the two hangs.
 func (b *pauseBench) measureClients(ctx context.Context) error {
 	if err := runProgram(ctx, b.progress, b.progress, "../test/harness/stock/install.sh", b.dir); err != nil {
 		return err

@@ -46,6 +46,10 @@ type restartSample struct {
 // log that the checkpoint policy allows. It prints the time until they serve again, and their
 // memory use, as name=value lines.
 //
+// It fills the service with 100 MB, waits for a checkpoint, and prevents further ones. It then adds
+// 100,000 updates, and restarts the replicas in each of six rounds. The files are then still in the
+// page cache.
+//
 // BENCHFLAGS='-records 200000' doubles the state. Below 100,000 records the log gets no shorter,
 // because the policy allows 96 MiB for any state. -profiles DIR profiles the restarts.
 //

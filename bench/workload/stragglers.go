@@ -19,6 +19,18 @@ var quorumLoads = []cpuLoad{
 // Stragglers prints what quorum commit gains with a slow replica, in fake time, and then what it
 // costs real processes.
 //
+// It runs Understudy and hashicorp/raft from ../stragglers. BENCHFLAGS='-rounds 0' skips the real
+// processes.
+//
+// One backup is distant, stalls or hangs, for 5 s at 50 and at 400 operations/s. The primary is
+// distant or stalls, for a minute at 100 operations/s. Its stock client enters at a healthy backup.
+// A slow disk is measured at each of the two, for 30 s at 50 operations/s. The ratios are those of
+// a group with quorum commit, and each is the worst over the network faults, the rates and both
+// kinds of client.
+//
+// A trial of 5 s at 50 operations/s has only about 100 reads and 100 writes, so its p99 is one of
+// the two slowest.
+//
 // It prints these figures:
 //
 //   - backup_FAULT_p99_ms, primary_FAULT_p99_ms: The p99 of a library client's write; also with the
