@@ -12,6 +12,23 @@
 // keys run in parallel and so cannot raise a shared bound. The primary later removes the tombstone
 // and raises the bound in one log entry.
 //
+// pb.Discarded has these values:
+//
+//   - The bound on lost numbers rises to the wall clock in the first state of a group that replaces
+//     another, before a primary serves whose log may lack acknowledged entries, and before an
+//     adoption. A new primary also sends it with its epoch start, so that a successor logs it if
+//     this one fails first.
+//   - A topic's bound on deleted numbers rises with the entry that removes tombstones. The target
+//     of a move raises both bounds to the source's before it stores a row.
+//   - The promoted epoch rises before a quarantined replica serves. A stream that resumes names the
+//     epoch that first served it, and ends with DataLoss if that is earlier.
+//
+// A promoted replica completes its parked turns, and renumbers the events since its first mismatch.
+// It may renumber earlier events too, and from about 100,000 affected ones possibly all. A restore
+// likewise renumbers the events of the lost group's unfinished calls. A takeover cannot do that,
+// because it would have to wait for every side effect, and two groups that call each other would
+// wait forever. So a call that a new primary finishes after a loss keeps its number.
+//
 // The package is pure: it uses no clock, lock, goroutine or I/O.
 package numbering
 

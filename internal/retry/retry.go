@@ -5,6 +5,13 @@
 // A failure is temporary if the call had no effect and its status code allows a later attempt to
 // succeed. A status code alone proves nothing about effects, because any handler or proxy can
 // return any code. The caller therefore names the evidence that it has.
+//
+// The outbox retries every rejection by a server interceptor, a proxy or gRPC, except
+// InvalidArgument and OutOfRange. A client's own queue of one-way calls retries only Unavailable,
+// DeadlineExceeded and Canceled, and ResourceExhausted from the library or from an interceptor
+// after it. Both give up after 24 hours, which each new primary counts again for the outbox.
+// Neither gives up on a failure that it cannot tell from an outage or from overload, such as
+// Unavailable from a proxy, because it would lose good calls.
 package retry
 
 import (

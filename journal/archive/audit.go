@@ -14,6 +14,10 @@ import (
 //
 // It reads names and no content, so it needs no key and no permission to download. It shares only
 // the buffer with the uploader, and runs in its own goroutine.
+//
+// Nothing refers to the newest segment, so without an audit its deletion would look like an idle
+// group. After a failed audit the primary repairs the timeline, and deletes nothing until one
+// passes.
 type audit struct {
 	store  Store
 	buffer *buffer

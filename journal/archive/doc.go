@@ -86,6 +86,10 @@
 //	repair       the base or the new timeline that the primary uploads after a failed audit
 //	retention    the deletion of expired objects, which only old points need; see [WithRetention]
 //
+// A backup flushes once per epoch and when it stops, because a new primary may lack the entries
+// that the timeline needs. It does so only after it has been ready. Until then, its journal may
+// hold entries that a forced recovery has discarded.
+//
 // A replica's log continues a timeline if it has the timeline's head, and the replica's buffer has
 // all later entries. Another writer is a process that uploads a different history under the group's
 // ID, usually from a copy of the group's volumes.

@@ -9,6 +9,13 @@ import (
 	"time"
 )
 
+// The retention counts back from the newest entry, so nothing expires while a group is idle. It
+// checks the base that it keeps, and deletes bases before segments, so an interruption leaves no
+// base without its log.
+//
+// It never touches another timeline, which may belong to an idle group, or be needed to undo a
+// restore. Nor does it delete the objects of releases and skips.
+
 // expiry lists what the retention deletes.
 type expiry struct {
 	oldest base     // the earliest uploaded base that stays

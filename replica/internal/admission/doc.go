@@ -14,8 +14,21 @@
 // not, so the ledger ends those, from the largest user first. A [Holding] is all the memory of one
 // stream. A stream is blocked while it waits for its receiver to read. A user first loses the
 // streams that have been blocked longest, then its largest streams, and then its newest sessions.
-// Whatever those hold, its calls have room for a quarter of its share.
+// A blocked stream is spared if ending the other chosen ones frees enough memory. Whatever streams
+// and sessions hold, the user's calls have room for a quarter of its share.
 //
 // The queueing delay of a call is the time for which it waits before it starts. Pushback is the
 // time for which a rejected caller should wait before it retries (gRFC A6).
+//
+// # Limits
+//
+// The memory limit does not cover everything:
+//
+//   - Shares are checked at admission. Callers can exceed the limit by the minimum shares of
+//     hundreds of users, and by the windows of each ordered stream until it is aborted. Each
+//     message costs 128 bytes more than its size, so a window of empty messages costs 4 MiB.
+//   - The library cannot charge what a handler keeps outside StreamState, such as its variables or
+//     the view of a unary read that blocks.
+//   - gRPC buffers unread replies and unrequested input. If an interceptor wraps a stock client's
+//     ordered stream, gRPC also decodes each message before it is charged.
 package admission

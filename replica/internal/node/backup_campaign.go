@@ -34,6 +34,16 @@ type campaign struct {
 
 // campaign makes one attempt to replace the primary of epoch. cause is the error that ended
 // replication. It returns nil, nil if the replica should try to replicate again.
+//
+// A candidate reads the record, elects itself, and with journals evicts the former primary; see
+// [election.Cursor]. Each write commits only if the record is exactly the one that the previous
+// request has returned, so its result stands in for a read, and is checked for a rollback like one.
+// A further read would add no protection, because a rollback can follow that read too.
+//
+// The replica does read again if the record has changed, the outcome is unknown, or it has evidence
+// that etcd has lost data. It also does so if the previous request began more than 250 ms ago. etcd
+// may then have been restored to a backup with the same record, and only a read shows its lower
+// revision.
 func (in *incarnation) campaign(epoch orderstate.Epoch, cause error) (*electionResult, error) {
 	ctx, cancel := context.WithCancel(in.ctx)
 	defer cancel()

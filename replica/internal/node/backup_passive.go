@@ -12,6 +12,10 @@ import (
 
 // refreshLoop periodically fetches a peer's checkpoint, to limit the log that a passive backup must
 // retain and replay at a takeover.
+//
+// A refresh is due when the backlog reaches 1 s of the primary's execution time, 16,384 turns,
+// 64 MiB, a quarter of the log's memory, or an age of 10 s. To spare the donor, the backup then
+// pauses, unless its log is half full.
 func (in *incarnation) refreshLoop() {
 	var notBefore time.Duration // the earliest time for a routine refresh
 	avoid := ""

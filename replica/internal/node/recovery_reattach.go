@@ -12,6 +12,18 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
+// A replica starts the next generation of the group's revisions in these steps:
+//
+//  1. It checks that every member responds and that none knows a later record.
+//  2. It fences itself and every member, and repeats the check. A fenced replica rejects records of
+//     earlier generations, including reads in progress. A candidate takes over only after it has
+//     accepted the record of its own election, so an election in the old etcd either shows in this
+//     check or has no effect. A member confirms each generation only once.
+//  3. It writes the record with the current epoch, and with an offset that puts later revisions
+//     into the new generation.
+//  4. With journals it hands over. The new epoch in the journals then replaces the fence, which is
+//     only in memory.
+
 // Reattach writes the group's record to an empty or stale store, after fencing the members against
 // every other store. without names the members that the operator has stopped. The protocol is
 // checked in package replica/internal/model.

@@ -13,6 +13,20 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/wal"
 )
 
+// Replicas that stop together take these steps, so that each can confirm the entries of its last
+// checkpoint (the final checkpoint rule):
+//
+//  1. A stopping backup captures its state, and asks the primary to let it leave. It keeps
+//     acknowledging meanwhile.
+//  2. If the floor allows it, the primary evicts the backup, whose journal no takeover then needs.
+//  3. Otherwise the primary names its last entry, and orders nothing more until another replica
+//     starts. The backup captures its state again if that entry is later.
+//  4. A stopping primary without a successor waits until its stopping backups have left, because
+//     they need its stable point and its digests.
+//
+// Each wait ends after 500 ms, or after the failure timeout if that is longer. A replica whose
+// entries are not confirmed by then keeps its log.
+
 // stopCheckpointTimeout limits the checkpoint of a graceful stop that has no deadline. The journal
 // then keeps its log.
 const stopCheckpointTimeout = 20 * time.Second

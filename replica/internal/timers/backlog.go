@@ -19,6 +19,9 @@ const maxTaskLimit = math.MaxInt32 / 4
 //
 // Each timer may have a root of its own, and format.TimerOverhead must cover its memory. So a root
 // that holds no place is only a position in byRoot.
+//
+// Hung tasks that each have their own root, or that share one with all tasks, still delay the
+// others until each has had its first attempt.
 type backlog struct {
 	limit          int
 	taken          int // the sum of takenBy

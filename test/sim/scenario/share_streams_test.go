@@ -27,7 +27,7 @@ const (
 	// largeFeed is a key for ordered streams. Two of its messages fit the memory, but not three.
 	largeFeed = "large"
 
-	// streamMemoryBound is the bound of docs/internals/protocol/streams.md.
+	// streamMemoryBound is the bound of docs/internals/streams.md.
 	streamMemoryBound = shareLimit / 8 * 9
 )
 

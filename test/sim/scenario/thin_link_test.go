@@ -279,7 +279,7 @@ func (g *steadyGroup) watchLag() (stop func() map[string]bool) {
 		interval    = 10 * time.Millisecond
 		sampleError = 2 * interval
 
-		// The limits of docs/internals/load.md.
+		// The limits in the comment of package membership.
 		maxLag           = 2*time.Second - sampleError
 		maxLagWithBuffer = 500*time.Millisecond - sampleError
 		halfRetryBuffer  = 2 << 20 // with smallMemory

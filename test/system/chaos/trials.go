@@ -28,7 +28,7 @@ var (
 // A Trial is one scripted fault in a group of three replicas at Stable with MinInSync 2.
 //
 // Each client must be served within its maxPause although the fault lasts, unless it is listed in
-// blocked. docs/internals/failover.md gives the reason for each such exception.
+// blocked. primary_blocked_clients.go in package member gives the reason for each such exception.
 type Trial struct {
 	Name         string
 	QuorumCommit bool // the group has quorum commit; the caller of Run may set it

@@ -15,6 +15,24 @@ import (
 // A stream is unresumed if a replica has restored it without its handler, because that did not
 // return to its point in the checkpoint. It stays open and discards its inputs until an entry of
 // the log aborts it (the unresumed stream rule).
+//
+// What follows from a handler that fails to resume depends on the replica:
+//
+//   - A joiner refuses the checkpoint, and names the stream in its next request, so that the
+//     primary aborts it first. After three failed attempts, all streams of the method count as
+//     non-resumable.
+//   - Any other replica may hold the last copy. It restores the checkpoint again without that
+//     handler, which may have changed the state. The stream is then unresumed.
+//   - Each checksum records whether a streaming handler may have written in its step. If the
+//     missing handler may have run in a step with that mark or without a checksum, the replica is
+//     quarantined, unless it has tables and the same checksum.
+//   - A primary aborts its unresumed streams as soon as it serves, and sends no digests before
+//     that. A backup that has had an unresumed stream, or executes such an abort, replaces its
+//     state with the primary's.
+//
+// The deferred cleanup of an unresumed stream's handler runs only with tables, if the handler has
+// decoded its StreamState, and if the log shows that the stream has sent and written nothing since
+// the checkpoint.
 
 var errUnresumed = status.Error(codes.Aborted, "understudy: stream aborted: a replica could not resume "+
 	"its handler from understudy.StreamState; retry the call")

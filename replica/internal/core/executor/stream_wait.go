@@ -16,6 +16,10 @@ import (
 // This file implements understudy.Wait. A blocked handler continues in a turn that runs the
 // handlers of its runtime. If a timeout passes, or a turn outside the runtime changes what a
 // condition has read, the primary orders a Resume entry to provide such a turn.
+//
+// A checkpoint can fall between a write and its Resume entry. It then holds the former values of
+// the rows, which the restored handler sees until it blocks. Otherwise a handler that reads before
+// it waits would run past its Wait.
 
 // wait is a call of understudy.Wait. Its fields except touched are guarded by the turn.
 type wait struct {

@@ -11,6 +11,14 @@ import (
 //   - Its writes use a group session, which accepts only replies that no takeover can undo.
 //   - Its reads use the session of one replica's process. That session never attaches at a backup,
 //     so each read waits for a read round.
+//
+// The rule has these limits:
+//
+//   - Any other call on a callee's connection waits for the backups too, and a nested read fails
+//     below the floor.
+//   - A takeover still waits for a session that was attached before its connection became a callee.
+//     So does the first takeover of a recovering replica, for every calling group.
+//   - A handover does not check that a group which only reads can reach the successor.
 
 // isCallingGroup reports whether the client is a replica of a calling group.
 func (cs *SessionStream) isCallingGroup() bool { return cs.callerEpoch != 0 || cs.staysDetached }

@@ -13,6 +13,17 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
+// The client fetches a call's credentials before it assigns the sequence number, because one slow
+// token would hold back all later calls. Each message lists the credentials of its own calls, so a
+// reconnection or a cancellation leaves no table that could give a call another's token. The
+// primary derives the principal for every call, and compares it with the one that the request
+// embeds.
+//
+// Once the primary has begun to serve a multiplexed call, it cannot ask for a second attempt,
+// because the reply log omits reads and the interceptors would run twice. It therefore bounds its
+// memory before a call begins: while a user's queued replies exceed their quota, it asks for an RPC
+// instead.
+
 // checkCalls validates multiplexed calls. Their metadata must be in the same order as the frames.
 func (cm *common) checkCalls(req *pb.AttachRequest, isLocal bool) error {
 	// A call refers to its credentials by their position in the message, from 1; 0 means none.

@@ -9,6 +9,14 @@ import (
 // A client does not know whether a request that it has abandoned was ordered, so it retains the
 // request for a takeover. The primary settles such requests (the settlement rule): it orders none
 // of them any more, and confirms that once all entries up to that moment are stable.
+//
+// The backups' acknowledgements cannot replace this rule, because a backup drops the requests that
+// exceed the session's quota. Neither can the next request's low-water mark, because a full retry
+// buffer admits no next request.
+//
+// A calling group's next primary resends the calls that its predecessor has abandoned. A replica
+// therefore forgets the settlement when that primary's stream attaches, and a calling group sends
+// no attempt to a replica before its welcome.
 
 // settlement is a client's request to settle calls. The zero value is none.
 type settlement struct {

@@ -11,6 +11,22 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
+// A primary hands over if more clients are blocked than still reach it. It keeps its role in these
+// cases, although calls are blocked:
+//
+//   - A client reaches no replica. No replica can tell it from a client that has stopped.
+//   - A minority of the clients cannot reach the primary. One bad client must not move the primary,
+//     and backups do not forward its calls.
+//   - Less than 30 s have passed since a handover for blocked clients, or less than 2 s since the
+//     primary resumed from a long pause; see BetterReached.
+//   - For up to 10 s, the primary seems overloaded. Its clients may only be queueing.
+//   - The primary's network drops only large packets, and most clients send small ones. Their pings
+//     succeed.
+//   - Below Stable, the primary has lost so many backups that it cannot serve, but its clients
+//     reach it. A takeover could lose writes that it has acknowledged.
+//   - Below Stable, the primary has lost etcd and its clients, but no backup. It cannot hand over,
+//     and a takeover could lose the writes of a client that still reaches it.
+
 // blockedClients is a primary's state for the clients that cannot reach it; see
 // membership.Tracker.BlockedClients.
 type blockedClients struct {

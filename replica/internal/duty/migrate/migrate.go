@@ -5,6 +5,11 @@
 // no handler sees them happen. Each step between them converts a batch of rows: it locks their
 // roots, and logs their writes together with the cursor.
 //
+// No turn thus writes the old form after the start, no call changes a row during its conversion,
+// and a successor converts no row twice. A step leaves the lock queue while a slow call holds a key
+// that it needs. Later calls queue behind the step, so one stuck call would otherwise stop all
+// writes.
+//
 // Package executor applies the update on every replica. Backups never run the user's function, so a
 // release may correct it while the migration is running.
 package migrate

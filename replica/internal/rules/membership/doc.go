@@ -23,12 +23,24 @@
 //
 // With quorum commit, it does none of that for a thin link, which carries less than the group
 // writes, as long as replies and the floor can do without that peer. It evicts or drops the peer.
+// The eviction follows once the backup is 2 s behind, or 0.5 s while a buffer fills. The primary
+// still slows down for a backup that executes too slowly, because that one could rejoin only by
+// slowing calls more.
 //
 // Two equal thin links do not keep their backups level, because each acknowledges only whole
 // batches of a burst. One of them can thus be evicted, and with three replicas the floor protects
 // the other. A joiner whose link almost carries the writes can pass its probation. Calls then wait
 // once for its lag, for up to 1 s while both rates are steady. A link that carries a client's whole
 // retry buffer within 0.5 s never lags enough for an eviction, so that client waits.
+//
+// A backup that is more than a failure timeout behind stays in-sync, but is not ready, and
+// campaigns that much later than the others.
+//
+// Checkpoints can delay writes too. If a backup's log fills during its own Snapshot, new writes
+// wait until that has run for 10 s. The last backup is not evicted for being slow: new writes wait
+// while it makes progress, or for up to a minute of a checkpoint. Replicas take turns at
+// checkpoints unless a log or a disk is filling up, so under heavy load all backups can be unready
+// together.
 //
 // # A slow primary
 //
@@ -57,6 +69,9 @@
 // like an eligible leader replica in Kafka's KIP-966. Evicting it would allow replies with too
 // few copies. A takeover retains a peer that does not answer, and an election retains the former
 // primary, by the same calculation: [Floor.MustRetain].
+//
+// Below the floor, the primary closes the stream of a silent member, which might otherwise keep
+// receiving heartbeats and never campaign.
 //
 // Retention ends when:
 //

@@ -16,4 +16,21 @@
 //
 // Both checks return a [Verdict], which the caller adds to the [Quarantine]. A mismatch is pending
 // until the state has been compared with the primary's and found equal, or has been replaced.
+//
+// # Limits
+//
+// The comparison of live replicas has these limits:
+//
+//   - It finds a mismatch after up to about 100 ms plus the backup's lag. Once a method's mismatch
+//     has left the state equal, its later mismatches cause only a comparison of the states in the
+//     background. A backup that is elected meanwhile serves the state that it has.
+//   - Without tables, a difference in state is found only when it affects output.
+//   - A comparison of the states omits the reply log, the handlers' stacks and the messages that
+//     were already sent.
+//   - Without a journal, a restart clears the quarantine until the next mismatch.
+//
+// A checksum reaches backups and disks up to about 200 ms after the reply, so a crash can lose it.
+// Such an entry is a mismatch only if its method is missing or another release returns an error,
+// even if that was the original reply. The same bytes in a different order, from the same release,
+// cause only a warning.
 package verify

@@ -6,6 +6,16 @@ import (
 	"github.com/understudy-rpc/understudy/internal/format"
 )
 
+// Each new row applies these rules, with its own time as the clock. A pb.RecordExpiry waits for all
+// earlier entries, and applies them too. They are part of the protocol, and package format has
+// their constants.
+//
+//  1. Rows older than MaxRecordRetention expire.
+//  2. If the primary has flagged the entry because the rows exceed their space, the oldest
+//     MaxTrimmedRecords expire, unless they are young.
+//  3. Above MaxRecords, the largest principals lose their oldest rows that are not young.
+//  4. Above a cost of MaxRecordsSize, the oldest rows that are not young lose their replies.
+
 // countTrimmed returns how many leading rows one step must expire, so that the old rows approach
 // maxOld bytes and all rows maxSize.
 func (t *Table) countTrimmed(now int64, maxOld, maxSize int) (rows int) {
