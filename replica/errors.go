@@ -13,6 +13,21 @@ var ErrLastInSync = node.ErrLastInSync
 // IncompatibleError is returned by [Replica.Serve] if the replica's configuration is incompatible
 // with its group's. Retrying with the same configuration does not help. Method options are compared
 // only for the methods that both have.
+//
+// A replica checks its release against the group's schema record when it joins, starts from its
+// journal, or restores a snapshot. It is refused, and nothing is changed, if the release
+//
+//   - lacks a migration that has started, or a function that a running one still needs;
+//   - declares a migration as finished that is not;
+//   - omits a table or timer that has rows;
+//   - declares a new task with the name of a timer that has rows;
+//   - gives a field number, at any depth, another type than any earlier primary has declared, apart
+//     from a change between an enum and int32; or
+//   - has other options for a method, unless a rolling upgrade may change them.
+//
+// Types are not checked inside an Any, beyond a table's outermost 2,000 fields, or more than one
+// step into a recursion. A replica whose journal has entries to replay with other options shows
+// that in understudyctl status for 10 s before Serve returns.
 type IncompatibleError struct {
 	// Field is "protocol", "level", "version", "durability", "mode", a full method name, or "table"
 	// or "migration" followed by a space and the name. It is "format" if a version of

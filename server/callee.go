@@ -30,8 +30,17 @@ import (
 // mirror and an export read the results of calls from the log, so they connect to nothing.
 //
 // A call must have a handler's context, or it fails with FailedPrecondition. A Callee is safe for
-// concurrent use, but serves only one Run at a time. See docs/guides/other-groups.md, which also
-// shows how to call a service with another store or CA.
+// concurrent use, but serves only one Run at a time. See docs/guides/other-groups.md.
+//
+// Dial a service with another store or CA yourself, with a certificate that has the same principal
+// on all replicas, and pass the connection to replica.WithCallees:
+//
+//	other := client.Config{Seeds: "ledger.example.com:8443", TLS: "/etc/ledger-tls"}
+//	conn, err := other.Dial("ledger", client.WithTransportOptions(transport.WithHandlerCallsOnly()))
+//
+// That code runs however the program is started, so a mirror, an export and -help need the
+// directory too. They make no call, so ca.crt is enough. Keep these settings out of
+// UNDERSTUDY_ETCD, which a mirror refuses.
 //
 // A call returns Unknown if it has no deadline and its reply takes over 10 s, or if the calling
 // group has had no primary for 30 s, so that its session has expired. It also does if a new

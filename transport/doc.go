@@ -7,6 +7,9 @@
 //	conn, err := grpc.NewClient("replicated://127.0.0.1:2379/greeter", options...)
 //	reply, err := greeterpb.NewGreeterClient(conn).SayHello(ctx, req)
 //
+// A replica of server.Main answers PermissionDenied unless the client passes the result of
+// [CertificatePrincipal] to [WithPrincipal], as Dial of package server/client does.
+//
 // Each call is an ordinary RPC to the primary, and the client sends the backups a copy of the
 // request. While the primary is busy, calls are multiplexed on one stream instead, and the primary
 // relays the requests (see [WithFanOut]). The comment of package interceptor follows one call
@@ -24,6 +27,15 @@
 // The exception is a reply that exceeds 64 MiB or a size limit of the client or the server. As in
 // gRPC it is ResourceExhausted, with a message that the call was executed. The client may not have
 // learned that the backups hold such a write; the message then adds that a failover can undo it.
+//
+// Unknown also replaces another code in these cases:
+//
+//   - A failover has run a primary-only handler again, and the call has no idempotency key.
+//   - The connection broke during a write, and the primary rejects the retry, for example with
+//     Unauthenticated. The first attempt may still execute. After Unavailable or ResourceExhausted,
+//     the client keeps retrying instead.
+//   - The client's process was frozen until its session expired. Its first write can then fail even
+//     with an idempotency key, because a freeze can outlast the key.
 //
 // DataLoss follows crashes or partitions that the group's level does not tolerate, or a recovery or
 // replacement of the group. Calls in flight and the next call get it.
