@@ -8,8 +8,8 @@ import (
 )
 
 // A stall holds the calls that wait for a busy group: those of its batch, and those without a
-// ticket. Until it is over, a round only lets them block their lanes. Otherwise a failed shard would
-// make each round route thousands of calls again.
+// ticket. Until it is over, a round only lets them block their lanes. Otherwise a failed shard
+// would make each round route thousands of calls again.
 type stall struct {
 	began  time.Time
 	isOver bool
