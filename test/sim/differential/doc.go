@@ -12,6 +12,12 @@
 // observe different things, gRPC does not define the script's outcome, and the suite draws another
 // script for the seed.
 //
+// About one script in seven has live reads, which the suite compares with handlers that use a mutex
+// and a condition variable. One in five has a generated server interceptor, which shows the client
+// and the handler what it has seen of the call. One in three has per-RPC credentials, whose tokens
+// rotate, and which may fail, block or require TLS. A burst of small calls or messages may add only
+// 1 ms of fake time for every 64, so one commit for each is a failure.
+//
 // The differences that replication makes inevitable are listed in [Inherent], and those that a
 // later release could remove in [Limits].
 //
