@@ -7,7 +7,9 @@ import (
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/structpb"
+	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/understudy-rpc/understudy/internal/format"
 )
@@ -69,5 +71,39 @@ func TestRowThatCannotBeReadIsRefusedOrCanBeDeleted(t *testing.T) {
 	must(t, db.Apply(tx.TakeWrites()))
 	if db.Footprint() != 0 {
 		t.Errorf("the footprint is %d after the deletion", db.Footprint())
+	}
+}
+
+// An idempotency record stores the text of the error, so protocol 2 must keep it. A row of another
+// type must never get the advice to delete it, because a rollback makes it readable again.
+func TestOnlyADeepRowIsReportedAsOne(t *testing.T) {
+	deep := new(structpb.Value)
+	for range format.MaxRowDepth / 2 {
+		deep = structpb.NewListValue(&structpb.ListValue{Values: []*structpb.Value{deep}})
+	}
+
+	// Field 1 of a Struct is a message, and this text is no valid encoding of one.
+	text := wrapperspb.String(strings.Repeat("o", 4*format.MaxRowDepth))
+
+	for name, tt := range map[string]struct {
+		stored, read proto.Message
+		protocol     uint32
+	}{
+		"deep row, earlier protocol":     {deep, new(structpb.Value), format.RowDepthProtocol - 1},
+		"another type, earlier protocol": {text, new(structpb.Struct), format.RowDepthProtocol - 1},
+		"another type":                   {text, new(structpb.Struct), format.RowDepthProtocol},
+	} {
+		catalog, err := Declare(DeclareFunc(func(c *Catalog) error { return c.AddTable("t", tt.read.ProtoReflect().Type()) }))
+		must(t, err)
+		db := New(catalog)
+		value, err := proto.Marshal(tt.stored)
+		must(t, err)
+		must(t, db.Apply(Row{"t", "a", value}.Writes()))
+
+		tx := db.Begin(tt.protocol, nil)
+		tx.Get("t", "a", tt.read)
+		if !strings.HasSuffix(status.Convert(tx.Err()).Message(), "roll back the release that changed the table's type") {
+			t.Errorf("%s: Get has failed with %v, want the advice to roll back", name, tx.Err())
+		}
 	}
 }

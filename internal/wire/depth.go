@@ -1,6 +1,7 @@
 package wire
 
 import (
+	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/understudy-rpc/understudy/internal/format"
@@ -15,27 +16,43 @@ func IsTooDeep(m proto.Message, encoded []byte) bool {
 	if len(encoded) < minLevelSize*format.MaxRowDepth {
 		return false
 	}
-	return layoutOf(m.ProtoReflect().Descriptor()).exceeds(encoded, format.MaxRowDepth)
+	isTooDeep, _ := layoutOf(m.ProtoReflect().Descriptor()).exceeds(encoded, format.MaxRowDepth)
+	return isTooDeep
 }
 
 // exceeds reports whether the encoded message b, which counts as one level, has more than depth
-// levels. l describes b's type.
-func (l *layout) exceeds(b []byte, depth int) bool {
+// levels. l describes b's type. It ignores the fields that follow a malformed one.
+//
+// A group has an end tag instead of a length. Inside one, exceeds stops at that tag, and returns
+// the bytes after it as rest. rest is nil if they are too few to matter.
+func (l *layout) exceeds(b []byte, depth int) (isTooDeep bool, rest []byte) {
 	if depth == 0 {
-		return true
+		return true, nil
 	}
 
-	for len(b) >= minLevelSize*depth {
-		number, content, size := consumeField(b)
-		if size < 0 { // the encoder writes no malformed field, so this group is too deep for protowire
-			return true
+	for !isTooDeep && len(b) >= minLevelSize*depth {
+		number, kind, tagSize := protowire.ConsumeTag(b)
+		if kind == protowire.EndGroupType {
+			return false, b[tagSize:]
+		}
+
+		// Do not let protowire find the end of a group. It would report a deep one as malformed, and
+		// would parse its contents again at each level.
+		if kind == protowire.StartGroupType && l.field(number) != nil {
+			isTooDeep, b = l.field(number).exceeds(b[tagSize:], depth-1)
+			continue
+		}
+
+		_, content, size := consumeField(b)
+		if size < 0 {
+			return false, nil
 		}
 		if len(content) >= minLevelSize*(depth-1) {
-			if inner := l.field(number); inner != nil && inner.exceeds(content, depth-1) {
-				return true
+			if inner := l.field(number); inner != nil {
+				isTooDeep, _ = inner.exceeds(content, depth-1)
 			}
 		}
 		b = b[size:]
 	}
-	return false
+	return isTooDeep, nil
 }

@@ -82,6 +82,30 @@ func TestDelimitedMessageIsTooDeepIfAndOnlyIfItCannotBeDecoded(t *testing.T) {
 			t.Errorf("%d levels: IsTooDeep() = %t, but Unmarshal() = %v", levels, got, err)
 		}
 	}
+
+	// The deep message follows a sibling, whose end must not end the search.
+	start := protowire.AppendTag(nil, 1, protowire.StartGroupType)
+	end := protowire.AppendTag(nil, 1, protowire.EndGroupType)
+	for levels, want := range map[int]bool{format.MaxRowDepth: false, format.MaxRowDepth + 1: true} {
+		encoded := slices.Concat(start, end, bytes.Repeat(start, levels-1), bytes.Repeat(end, levels-1))
+		if got := IsTooDeep(dynamicpb.NewMessage(descriptor.Messages().Get(0)), encoded); got != want {
+			t.Errorf("%d levels after a sibling: IsTooDeep() = %t, want %t", levels, got, want)
+		}
+	}
+}
+
+// A request, or a row of another type, can be malformed. The decoder must report that.
+func TestMalformedMessageIsNotTooDeep(t *testing.T) {
+	padding := bytes.Repeat([]byte{0xff}, 4*format.MaxRowDepth)
+	for name, start := range map[string][]byte{
+		"tag":    nil,
+		"length": protowire.AppendTag(nil, 1, protowire.BytesType),
+		"group":  protowire.AppendTag(nil, 1, protowire.StartGroupType),
+	} {
+		if IsTooDeep(new(structpb.Struct), slices.Concat(start, padding)) {
+			t.Errorf("a message with a malformed %s is too deep", name)
+		}
+	}
 }
 
 func BenchmarkDepthCheck(b *testing.B) {
