@@ -9,6 +9,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/grpc-ecosystem/go-grpc-middleware/v2/testing/testpb"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
@@ -182,5 +183,52 @@ func TestExpiredCredentialsEndAllAccess(t *testing.T) {
 			_, err = env.call(0, env.header(seqNum+2), "late")
 		}
 		wantStatus(t, "the last call", err, codes.FailedPrecondition, "session is unknown")
+	})
+}
+
+// The connection stays open, but a client without a session stream counts as disconnected.
+func TestExpiredTokenEndsOrderedStreamsAfterThreeToFourSeconds(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		var expired atomic.Bool
+		rejected := make(chan struct{})
+		reportRejection := sync.OnceFunc(func() { close(rejected) })
+		checkSession := func(context.Context) error {
+			if !expired.Load() {
+				return nil
+			}
+			reportRejection()
+			return status.Error(codes.Unauthenticated, "expired")
+		}
+		c := startPings(t, nil, understudytest.ReplicaOptions(replica.WithSessionAuth(checkSession)))
+		wantHandlers := func(when string, want int64) {
+			for i := range 3 {
+				if got := c.State(i).(*ping).streams.Load(); got != want {
+					t.Errorf("%s, replica %d runs %d handlers, want %d", when, i, got, want)
+				}
+			}
+		}
+
+		opened := time.Now()
+		stream, err := testpb.NewTestServiceClient(c.Dial("client")).PingStream(t.Context())
+		if err == nil {
+			err = stream.Send(new(testpb.PingStreamRequest))
+		}
+		if err == nil {
+			_, err = stream.Recv()
+		}
+		if err != nil {
+			t.Fatal(err)
+		}
+
+		expired.Store(true)
+		<-rejected
+		if got := time.Since(opened).Round(time.Second); got != 30*time.Second {
+			t.Errorf("the token was checked again after %v, want 30s", got)
+		}
+		time.Sleep(2900 * time.Millisecond)
+		wantHandlers("2.9 s after the rejection", 1)
+		time.Sleep(1100 * time.Millisecond)
+		wantHandlers("4 s after the rejection", 0)
 	})
 }
