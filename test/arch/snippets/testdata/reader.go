@@ -86,14 +86,12 @@ var postingDue *understudy.Timer
 var postings *understudy.Table[*pb.Message]
 var quote func(context.Context) ([]byte, error)
 var lockEnd *understudy.Timer
-var locks *understudy.Table[*pb.Lock]
 var tables []understudy.Declaration
 
 var (
 	approvals, customers, sessions, users *understudy.Table[*pb.Message]
 
 	lines              *understudy.Topic[*pb.Message]
-	planEnd, trialEnd  *understudy.Timer
 	rename             *understudy.Migration
 	tablesV1, tablesV2 []understudy.Declaration
 )
@@ -118,7 +116,10 @@ func (inMemory) RoundTrip(*http.Request) (*http.Response, error) {
 
 var httpClient *http.Client
 
-type lockServer struct{}
+// The adapter for an FSM.
+type adapter struct{ fsm raft.FSM }
+
+func exitOnPanic() {}
 
 func (g *greeter) Snapshot() (func(io.Writer) error, error) { return nil, nil }
 func (g *greeter) Restore(io.Reader) error                  { return nil }
@@ -133,7 +134,6 @@ type bankService struct{ accounts pb.Client }
 func (bank) register(grpc.ServiceRegistrar) {}
 
 var (
-	isCaller       func(ctx context.Context, principal string) bool
 	l              bankService
 	payer, posting *pb.Message
 	tokenSource    credentials.PerRPCCredentials
@@ -141,20 +141,14 @@ var (
 
 // Interceptors.
 var authenticate grpc.UnaryServerInterceptor
-var UseRequestID grpc.UnaryServerInterceptor
+var checkToken func(context.Context) error
 
 var (
 	authorize, logCall grpc.UnaryServerInterceptor
 	authenticateStream grpc.StreamServerInterceptor
 	isValid            func(token string) bool
 	verifyToken        func(context.Context) (string, error)
-
-	timeout struct {
-		UnaryClientInterceptor func(time.Duration) grpc.UnaryClientInterceptor
-	}
 )
-
-var creds credentials.TransportCredentials
 
 type userKey struct{}
 
@@ -163,13 +157,10 @@ const mailboxName, projectName = "", ""
 
 var (
 	charge      func(idempotencyKey string) []byte
-	compareJobs func(a, b *pb.Job) int
 	depth       func(ctx context.Context, symbol string) *pb.Depth
 	greeting    func(name string, count uint64) *pb.HelloReply
 	pullTimeout time.Duration
 )
-
-type number = pb.Message
 
 // An existing service with its own storage.
 type (
