@@ -47,8 +47,6 @@ type recordWatch struct {
 	waitBegan       time.Time     // of the wait for an overloaded replica
 	currentAt       time.Time     // when a replica last had the current record, or a seed was due
 	wasConnected    bool          // at the last call of followReplicas, a replica was connected
-	witness         *groupConn    // of the replica that last supplied a record, or nil
-	witnessedAt     time.Time     // when the client stopped asking or following it
 
 	seed          *source          // the connection to a seed; nil if there is none
 	hasSeedFailed bool             // seed must be replaced
@@ -56,6 +54,13 @@ type recordWatch struct {
 	unanswered    int              // the seeds that were dialed since a source last answered
 	hasSkipped    bool             // a seed was skipped for its slow handshake
 	failures      map[string]error // of each seed, until the first record arrives
+}
+
+// A witness is the group of the replica that has last supplied a record; see checkSeed. All watches
+// of a client share it, because the watch of a shard that is called for the first time has none.
+type witness struct {
+	group *groupConn
+	at    time.Time // when the client last heard, asked or followed that replica
 }
 
 func newRecordWatch(s *seedStore, out chan<- election.State) *recordWatch {
@@ -104,6 +109,7 @@ func (w *recordWatch) followReplicas(ctx context.Context) (needsSeed bool) {
 
 	hasCached := false
 	hostAnswers := false
+	var answeredBy *groupConn
 	for _, from := range sources {
 		if !from.IsReady { // its handshake may be in progress
 			hostAnswers = hostAnswers || from.Meter.HostAnswers()
@@ -115,10 +121,10 @@ func (w *recordWatch) followReplicas(ctx context.Context) (needsSeed bool) {
 		w.lastReplica = from.Address
 		w.hasLastAnswered = answered
 		if answered {
-			w.witness = from.listedBy
+			answeredBy = from.listedBy
 		}
-		if answered || hasCached { // the silence of one replica must not outdate another's answer
-			w.witnessedAt = time.Now()
+		if answeredBy != nil { // the silence of one replica must not outdate another's answer
+			w.c.witness.Store(&witness{answeredBy, time.Now()})
 		}
 
 		// Wait only for a silent replica. An error may come from another deployment at its address.
@@ -288,7 +294,8 @@ func (w *recordWatch) follow(ctx context.Context, from source) (answered bool, e
 	monitoring.Go(func() { abandon(awaitSilence(streaming, from.Meter, progress, maxSilence)) })
 
 	// Decide this before the dial, whose duration says nothing about the replicas.
-	needsCheck := from.IsSeed && w.witness != nil && time.Since(w.witnessedAt) < seedTimeout
+	last := w.c.witness.Load()
+	needsCheck := from.IsSeed && last != nil && time.Since(last.at) < seedTimeout
 
 	guard := w.c.storeGuard()
 	known := guard.Known()
@@ -311,7 +318,7 @@ func (w *recordWatch) follow(ctx context.Context, from source) (answered bool, e
 		if !isHeartbeat {
 			view, err := w.decode(streaming, from, msg, !hasRecord.Load())
 			if err == nil && needsCheck && !hasRecord.Load() {
-				err = w.checkSeed(streaming, from, view)
+				err = w.checkSeed(streaming, from, view, last.group)
 			}
 			if err != nil {
 				return false, err
@@ -345,14 +352,14 @@ func (w *recordWatch) follow(ctx context.Context, from source) (answered bool, e
 //
 // The seed must show the ID of the replica's group, so it can still announce that another shard was
 // restored.
-func (w *recordWatch) checkSeed(ctx context.Context, seed source, view election.State) error {
+func (w *recordWatch) checkSeed(ctx context.Context, seed source, view election.State, witness *groupConn) error {
 	isKnownGroup := view.Group.ID != 0 && view.Group.ID == w.c.acceptedRecord().Group.ID
 	if isKnownGroup {
 		return nil
 	}
 
-	want := w.witness.acceptedRecord().Group.ID
-	got, err := w.readGroupID(ctx, seed, w.witness.name)
+	want := witness.acceptedRecord().Group.ID
+	got, err := w.readGroupID(ctx, seed, witness.name)
 	if err == nil && got != want {
 		err = fmt.Errorf("it leads to group %x, but a replica of group %x has just answered; "+
 			"correct the seed or, if that group was replaced, stop its replicas", got, want)
@@ -392,6 +399,7 @@ func (w *recordWatch) recordAnswer(from source, isCached bool) {
 	}
 
 	w.waitBegan = time.Now()
+	w.c.witness.Store(&witness{from.listedBy, w.waitBegan})
 	if !isCached {
 		w.currentAt = w.waitBegan
 	}

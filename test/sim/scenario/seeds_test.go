@@ -247,6 +247,37 @@ func TestStoreOutageTakesNoShardFromARestoredCopy(t *testing.T) {
 	})
 }
 
+// The client first calls shard b at a moment when it has no connection to a replica.
+func TestFirstCallOfAShardTakesNoRecordFromARestoredCopy(t *testing.T) {
+	for name, hasOutage := range map[string]bool{"reset connections": false, "outage of the store too": true} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				production, _, b := newShardedDeployment(t)
+				plan := &addressPlan{owner: production, seed: production, seedAddr: "a-replica0:1"}
+				client := production.withConn(plan.connect(t))
+				client.want(rowsRun, "a", "add:1", "1")
+				production.want(rowsRun, "b", "add:1", "1")
+				time.Sleep(10 * time.Second)
+
+				staging, _, copyOfB := newShardedDeployment(t)
+				file, err := saveSnapshot(t, b.Cluster, false)
+				mustSucceed(t, err)
+				copyOfB.restartEmpty()
+				mustSucceed(t, restoreSnapshot(t, copyOfB.Cluster, file))
+				copyOfB.adoptAll()
+				plan.set(production, staging)
+
+				production.Store().SetDown(hasOutage)
+				defer production.Store().SetDown(false)
+				production.Network().Reset("seeded", "a-replica0")
+				production.Network().Reset("seeded", "a-replica1")
+				client.want(rowsRun, "b", "add:2", "12")
+				staging.want(rowsGet, "b", "", "1")
+			})
+		})
+	}
+}
+
 // A replica of shard a has lost the store, and keeps answering with the former record of b.
 func TestSeedAnnouncesARestoredShardBesideACutOffReplica(t *testing.T) {
 	t.Parallel()
