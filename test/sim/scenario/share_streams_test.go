@@ -274,23 +274,26 @@ func (g *shareGroup) blockSmallThenLarge(n int) (survivors int) {
 	return g.countSurvivors(small, 5)
 }
 
-// The small stream has been blocked longest, but its end would not save the large one.
+// The small streams have been blocked longest, but their end would not save the large one. There
+// are enough of them that the second copy of its message exceeds the limit, and starts a round.
 func TestSmallStreamIsSparedIfALargeOneMustEnd(t *testing.T) {
 	t.Parallel()
 	withShares(t, func(g *shareGroup) {
-		if g.blockSmallThenLarge(1) != 1 {
-			g.t.Error("the small stream was ended")
+		const streams = 12
+		if n := g.blockSmallThenLarge(streams); n != streams {
+			g.t.Errorf("%d of %d small streams survived, want all", n, streams)
 		}
 	})
 }
 
-// The small streams together exceed the caller's share, so some of them end with the large one.
+// The small streams together exceed the caller's share, and the first copy of the large message
+// starts a round. It ends those that have been blocked longest, until the rest fit beside it.
 func TestOneRoundEndsSeveralStreamsOfACaller(t *testing.T) {
 	t.Parallel()
 	withShares(t, func(g *shareGroup) {
-		const streams = 32
-		if n := g.blockSmallThenLarge(streams); n < streams/2 || n == streams {
-			g.t.Errorf("%d of %d small streams survived, want most", n, streams)
+		const streams, fitting = 32, 9
+		if n := g.blockSmallThenLarge(streams); n < fitting || n == streams {
+			g.t.Errorf("%d of %d small streams survived, want some to end and %d to fit", n, streams, fitting)
 		}
 		rounds := g.log.lines("ending streams", "user=noisy")
 		if len(rounds) == 0 || strings.HasSuffix(rounds[0], " count=1\n") {
