@@ -8,6 +8,7 @@ import (
 	"io"
 	"math/rand/v2"
 	"regexp"
+	"runtime"
 	"strings"
 	"sync"
 	"syscall"
@@ -225,4 +226,46 @@ func TestLoadWarnsThatDataLossAffectsEarlierRequests(t *testing.T) {
 	t.Parallel()
 	l := newLoad(1, func(context.Context, string) error { return status.Error(codes.DataLoss, "restored") })
 	wantMatch(t, l.run(t.Context(), strings.NewReader(numbered(3)), io.Discard, io.Discard), "may have lost executed")
+}
+
+func TestLoadNamesEachCauseOnce(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		l := newLoad(4, func(context.Context, string) error {
+			time.Sleep(time.Second)
+			return status.Error(codes.Unavailable, "down")
+		})
+		err := l.run(t.Context(), strings.NewReader(numbered(9)), io.Discard, io.Discard)
+		wantMatch(t, err, `^line 1, and requests 2-4: Unavailable: down\nNo request was executed.$`)
+	})
+}
+
+// This test is not parallel, because it measures the heap of the process.
+func TestMemoryOfALoadDoesNotGrowWithItsInput(t *testing.T) {
+	const early, last = 1000, 50_000
+	input, writer := io.Pipe()
+	defer input.Close()
+	go func() {
+		for i := range last {
+			fmt.Fprintf(writer, "{\"group\":\"%d\"}\r\n%100s\n", i+1, "")
+		}
+		writer.Close()
+	}()
+
+	var before, after runtime.MemStats
+	measuredAt := map[string]*runtime.MemStats{fmt.Sprint(early): &before, fmt.Sprint(last): &after}
+	l := newLoad(8, func(_ context.Context, group string) error {
+		if stats := measuredAt[group]; stats != nil {
+			runtime.GC()
+			runtime.GC() // the first collection only moves pooled objects
+			runtime.ReadMemStats(stats)
+		}
+		return nil
+	})
+	must(t, l.run(t.Context(), input, io.Discard, io.Discard))
+
+	// Allow less than one pointer for each request.
+	if growth := int64(after.HeapAlloc) - int64(before.HeapAlloc); growth >= 8*(last-early) {
+		t.Errorf("the heap has grown by %d bytes in %d requests", growth, last-early)
+	}
 }

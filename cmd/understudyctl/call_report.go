@@ -50,9 +50,23 @@ type loadReport struct {
 
 	count        int // of the requests
 	lastExecuted request
-	failures     []string
+	failures     []loadFailure
 	hasSent      bool
 	hasDataLoss  bool
+}
+
+// A loadFailure is one cause of failure. In an outage, all calls in flight have the same.
+type loadFailure struct {
+	cause  string
+	first  request
+	others requestSet
+}
+
+func (f loadFailure) String() string {
+	if len(f.others) == 0 {
+		return fmt.Sprintf("%v: %s", f.first, f.cause)
+	}
+	return fmt.Sprintf("%v, and requests %v: %s", f.first, f.others, f.cause)
 }
 
 func (r *loadReport) add(c *loadCall) {
@@ -68,8 +82,14 @@ func (r *loadReport) add(c *loadCall) {
 	case notSent, rejected:
 	}
 
-	if c.failure != nil {
-		r.failures = append(r.failures, fmt.Sprintf("%v: %v", c.request, describeStatus(c.failure)))
+	if c.failure == nil {
+		return
+	}
+	cause := describeStatus(c.failure).Error()
+	if i := slices.IndexFunc(r.failures, func(f loadFailure) bool { return f.cause == cause }); i >= 0 {
+		r.failures[i].others.add(c.number, c.number)
+	} else {
+		r.failures = append(r.failures, loadFailure{cause: cause, first: c.request})
 	}
 }
 
@@ -77,11 +97,9 @@ func (r *loadReport) add(c *loadCall) {
 func (r *loadReport) finish(hasStopped bool) error {
 	switch {
 	case len(r.failures) > 0 && !r.hasSent:
-		return usageError{errors.New(r.describe(r.failures...))}
-	case len(r.failures) > 0:
-		return errors.New(r.describe(r.failures...))
-	case hasStopped:
-		return errors.New(r.describe("interrupted"))
+		return usageError{errors.New(r.describe())}
+	case len(r.failures) > 0 || hasStopped:
+		return errors.New(r.describe())
 	case r.count == 0:
 		return usageError{errNoRequest}
 	case r.skipped.last() > r.count:
@@ -93,8 +111,16 @@ func (r *loadReport) finish(hasStopped bool) error {
 }
 
 // describe lists why the load has stopped, its effects, and how to continue it.
-func (r *loadReport) describe(causes ...string) string {
-	lines := append(slices.Clip(causes), r.describeExecuted())
+func (r *loadReport) describe() string {
+	var lines []string
+	for _, f := range r.failures {
+		lines = append(lines, f.String())
+	}
+	if len(lines) == 0 {
+		lines = append(lines, "interrupted")
+	}
+
+	lines = append(lines, r.describeExecuted())
 	if r.hasDataLoss {
 		lines = append(lines, "The group may have lost executed requests. Check its data, and leave the "+
 			"requests that it lacks out of --skip.")
