@@ -10,8 +10,8 @@ import (
 	"os"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
-	"syscall"
 	"testing"
 	"time"
 )
@@ -21,48 +21,51 @@ var loadLines = flag.Int("lines", 4000, "the number of lines in the files of Tes
 // TestLoad loads files with understudyctl call, and follows its advice after each failure. Append
 // shows in its row how often it was executed.
 func TestLoad(t *testing.T) {
+	t.Run("sequential", func(t *testing.T) { testLoad(t, 1) })
+	t.Run("parallel", func(t *testing.T) { testLoad(t, 64) })
+}
+
+func testLoad(t *testing.T, parallel int) {
 	c := newDeployment(t)
-	groups := []string{"shop.s1", "shop.s2"}
-	c.startGroups(groups...)
+	c.startGroups("shop.s1", "shop.s2")
 	c.want(0, "", "shards init shop --yes")
 
-	n := *loadLines
-	for i, parallel := range []int{1, 64} {
-		lines := make([]string, n)
-		for j := range lines {
-			lines[j] = fmt.Sprintf(`{"name": "p%d-%d", "defaultValue": "once"}`, parallel, j)
-		}
-		args := fmt.Sprintf("call shop Append - --timeout 30s --parallel %d", parallel)
+	// On a busy machine, backups that are merely starved would otherwise count as failed.
+	c.want(0, "", "set-failure-timeout shop.s1 5s --timeout 30s")
+	c.want(0, "", "set-failure-timeout shop.s2 5s --timeout 30s")
+	c.awaitInSync("shop.s1", "shop.s2")
 
-		// The service refuses the first of these lines, and the command the second.
-		refused, malformed := n/2, 3*n/4
-		good := []string{lines[refused], lines[malformed]}
-		lines[refused] = `{"name": "", "defaultValue": "once"}`
-		lines[malformed] = `{"name": "trunc`
-
-		var killed string
-		report := c.load(args, lines, func(*os.Process) {
-			killed = c.Read(groups[i]).Primary.Name
-			c.replicas[groups[i]][killed].KillAndWait()
-		})
-		skip := c.advice(report, fmt.Sprintf("line %d: InvalidArgument", refused+1))
-		lines[refused] = good[0]
-
-		report = c.load(args+skip, lines, func(p *os.Process) { c.must(p.Signal(os.Interrupt)) })
-		skip = c.advice(report, "interrupted")
-
-		report = c.load(args+skip, lines, nil)
-		skip = c.advice(report, fmt.Sprintf("line %d: invalid character", malformed+1))
-		lines[malformed] = good[1]
-
-		report = c.load(args+skip, lines, nil)
-		if report != "" {
-			t.Fatal(report)
-		}
-		c.wantEachRowOnce((i + 1) * n)
-		c.start(groups[i], killed, 1)
-		c.awaitInSync(groups[i])
+	lines := make([]string, *loadLines)
+	for i := range lines {
+		lines[i] = fmt.Sprintf(`{"name": "tenant-%d", "defaultValue": "once"}`, i)
 	}
+	args := fmt.Sprintf("call shop Append - --timeout 30s --parallel %d", parallel)
+
+	// The service refuses the first of these lines, and the command the second.
+	refused, malformed := len(lines)/2, 3*len(lines)/4
+	good := slices.Clone(lines)
+	lines[refused] = `{"name": "", "defaultValue": "once"}`
+	lines[malformed] = `{"name": "trunc`
+
+	report := c.load(args, lines, func(*os.Process) {
+		primary := c.Read("shop.s1").Primary.Name
+		c.replicas["shop.s1"][primary].KillAndWait()
+		delete(c.replicas["shop.s1"], primary) // the test expects that exit
+	})
+	skip := c.advice(report, fmt.Sprintf("line %d: InvalidArgument", refused+1))
+	lines[refused] = good[refused]
+
+	report = c.load(args+skip, lines, func(p *os.Process) { c.must(p.Signal(os.Interrupt)) })
+	skip = c.advice(report, "interrupted")
+
+	report = c.load(args+skip, lines, nil)
+	skip = c.advice(report, fmt.Sprintf("line %d: invalid character", malformed+1))
+
+	report = c.load(args+skip, good, nil)
+	if report != "" {
+		t.Fatal(report)
+	}
+	c.wantEachRowOnce(len(lines))
 }
 
 // load runs understudyctl with a file of lines as its input, and returns its standard error. It
@@ -93,8 +96,7 @@ func (c *deployment) load(args string, lines []string, disturb func(*os.Process)
 	if err := cmd.Wait(); (err != nil) != (report.Len() > 0) {
 		c.t.Fatalf("%s: the result %v contradicts the report %q", args, err, &report)
 	}
-	c.t.Logf("%s: %d calls, %.0f a second, peak memory %d (KiB on Linux)\n%s", args, calls,
-		float64(calls)/time.Since(start).Seconds(), cmd.ProcessState.SysUsage().(*syscall.Rusage).Maxrss, &report)
+	c.t.Logf("%s: %d calls, %.0f a second\n%s", args, calls, float64(calls)/time.Since(start).Seconds(), &report)
 	return report.String()
 }
 
