@@ -100,6 +100,8 @@ func (rr *requestReader) describeJSONError(r request, err error) error {
 		return errors.New("the input is binary, or UTF-16 without a byte order mark; save it as UTF-8")
 	case isSyntax && rr.lines.line > r.line:
 		return fmt.Errorf("the JSON value continues on line %d, which has an %w", rr.lines.line, err)
+	case isSyntax: // for a CSV file or a file's name, the decoder's error alone misleads
+		return fmt.Errorf("%w; expected JSON values, without commas or comments between them", err)
 	default:
 		return err
 	}

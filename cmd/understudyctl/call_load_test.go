@@ -94,6 +94,7 @@ func TestLoadNamesTheCauseOfBadInput(t *testing.T) {
 		two + "null":                      `^line 3: unexpected token null.*--skip 1-2$`,
 		"{},\n{}":                         `^line 1 \(request 2\): invalid character ','.*--skip 1$`,
 		"\n [{},\n{}]":                    `^line 2 \(request 1\): the value is an array.*No request was executed.$`,
+		"name,number\na,1":                `^line 1: .*; expected JSON values`,
 		"{\x00}\x00":                      `^line 1: .*UTF-16 without a byte order mark`,
 	} {
 		wantMatch(t, newLoad(4, succeed).run(t.Context(), strings.NewReader(input), io.Discard, io.Discard), want)
