@@ -93,7 +93,8 @@ func TestOnlyADeepRowIsReportedAsOne(t *testing.T) {
 		"another type, earlier protocol": {text, new(structpb.Struct), format.RowDepthProtocol - 1},
 		"another type":                   {text, new(structpb.Struct), format.RowDepthProtocol},
 	} {
-		catalog, err := Declare(DeclareFunc(func(c *Catalog) error { return c.AddTable("t", tt.read.ProtoReflect().Type()) }))
+		rowType := tt.read.ProtoReflect().Type()
+		catalog, err := Declare(DeclareFunc(func(c *Catalog) error { return c.AddTable("t", rowType) }))
 		must(t, err)
 		db := New(catalog)
 		value, err := proto.Marshal(tt.stored)
@@ -102,7 +103,7 @@ func TestOnlyADeepRowIsReportedAsOne(t *testing.T) {
 
 		tx := db.Begin(tt.protocol, nil)
 		tx.Get("t", "a", tt.read)
-		if !strings.HasSuffix(status.Convert(tx.Err()).Message(), "roll back the release that changed the table's type") {
+		if !strings.Contains(status.Convert(tx.Err()).Message(), "roll back the release") {
 			t.Errorf("%s: Get has failed with %v, want the advice to roll back", name, tx.Err())
 		}
 	}

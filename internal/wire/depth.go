@@ -36,8 +36,8 @@ func (l *layout) exceeds(b []byte, depth int) (isTooDeep bool, rest []byte) {
 			return false, b[tagSize:]
 		}
 
-		// Do not let protowire find the end of a group. It would report a deep one as malformed, and
-		// would parse its contents again at each level.
+		// Do not let protowire find the end of a group. It would report a deep one as malformed,
+		// and would parse its contents again at each level.
 		if kind == protowire.StartGroupType && l.field(number) != nil {
 			isTooDeep, b = l.field(number).exceeds(b[tagSize:], depth-1)
 			continue
