@@ -5,6 +5,7 @@ package main
 import (
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"io"
 	"log/slog"
@@ -323,7 +324,7 @@ func TestCallReadsItsInputOnlyOnRequest(t *testing.T) {
 		root.SetOut(&out)
 		root.SetErr(&out)
 		err = root.ExecuteContext(t.Context())
-		wantMatch(t, fmt.Errorf("%s%v", &out, err), pattern)
+		wantMatch(t, errors.New(out.String()+fmt.Sprint(err)), pattern)
 	}
 
 	const two = `{"name":"a","number":1}` + "\n" + `{"name":"b","number":2}` + "\n"
