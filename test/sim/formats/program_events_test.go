@@ -132,7 +132,31 @@ var requiredEvents = map[string]event{
 		return before.GetKeys() != nil && after.GetKeys() == nil
 	}),
 	"a row that is too deep": func(s tracedStep) bool { return hasLabel(s, "too deep") && s.Err != nil },
-	"a held task":            writes(tables.IsHeldBack),
+	"groups that are too deep": func(s tracedStep) bool {
+		return hasLabel(s, "deep groups") && failsWith(codes.InvalidArgument)(s)
+	},
+	"a discarded pending task": func(s tracedStep) bool {
+		return writesKey("a/new/pending")(s) && writesTable(tables.TTLTable)(s)
+	},
+
+	"a held task":                writes(tables.IsHeldBack),
+	"a held task after a retry":  holdsBack("a/after retried"),
+	"a held task after Env.Read": holdsBack("a/after Env"),
+	"a service's ID":             func(s tracedStep) bool { return s.state.Header.GetServiceId() != 0 },
+
+	// A trace omits these texts, but the size of a record decides when others expire.
+	"protocol 2's error for a row's key":   storesError("old row.delete", "invalid key: key is empty"),
+	"protocol 2's error for a topic's key": storesError("old topic.append", "invalid key: a segment is empty"),
+	"protocol 3's error for a row's key": storesError("new row.delete",
+		`invalid key for table "plain": key is empty`),
+	"protocol 3's error for a topic's key": storesError("new topic.append",
+		`invalid key for table "short": a segment is empty`),
+	"protocol 2's error for a deep row": storesError("old row.get",
+		`table "indexed": the stored value of key "a/old/1" is not a valid programs.Row; `+
+			"roll back the release that changed the table's type"),
+	"protocol 3's error for a deep row": storesError("new row.get",
+		`table "indexed": the stored value of key "a/old/1" nests more than 10000 messages, and cannot be read; `+
+			"delete the row or replace it"),
 
 	"a task's record":       hasRecord((*pb.IdempotentCall).GetOfTask),
 	"a task's moved record": hasRecord(func(r *pb.IdempotentCall) bool { return r.GetOfTask() && r.GetImported() }),
@@ -150,6 +174,21 @@ var requiredEvents = map[string]event{
 func hasLabel(s tracedStep, label string) bool {
 	request, ok := s.Request.(*script)
 	return ok && string(request.GetId()) == label
+}
+
+// storesError matches a labeled call whose reply is an error of the library with the given text.
+func storesError(label, text string) event {
+	return func(s tracedStep) bool {
+		return hasLabel(s, label) && strings.HasSuffix(string(s.state.Reply.GetStatus()), "understudy: "+text)
+	}
+}
+
+// holdsBack matches the start of a task that waits for an operator.
+func holdsBack(key string) event {
+	return hasWrite(func(w replay.Write) bool {
+		timer, ok := w.After.(*pb.Timer)
+		return ok && w.Key == key && tables.IsHeldBack(timer)
+	})
 }
 
 func hasEndedStream(s tracedStep, code codes.Code) bool {

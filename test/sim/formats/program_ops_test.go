@@ -17,6 +17,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 	"google.golang.org/protobuf/types/known/anypb"
@@ -118,6 +119,8 @@ func (h *handler) useRow(ctx context.Context, verb string, o *op) {
 		table.Put(ctx, understudy.Path(key), &row{Data: make([]byte, o.GetN())})
 	case "nest": // the row has n levels
 		table.Put(ctx, understudy.Path(key), nest(int(o.GetN())-1, func(inner *row) *row { return &row{Child: inner} }))
+	case "groups":
+		table.Put(ctx, understudy.Path(key), nestGroups(int(o.GetN())))
 	case "notes":
 		table.Put(ctx, understudy.Path(key), &row{Number: uint64(crc32.ChecksumIEEE(h.progress.GetNotes()))})
 	case "ttl":
@@ -140,6 +143,17 @@ func (h *handler) useRow(ctx context.Context, verb string, o *op) {
 	case "migration":
 		h.note(setFlags.Started(ctx), setFlags.Done(ctx))
 	}
+}
+
+// nestGroups returns a row whose children are encoded as groups, like the delimited messages of
+// editions.
+func nestGroups(depth int) *row {
+	r := new(row)
+	child := r.ProtoReflect().Descriptor().Fields().ByName("child").Number()
+	r.ProtoReflect().SetUnknown(slices.Concat(
+		slices.Repeat(protowire.AppendTag(nil, child, protowire.StartGroupType), depth),
+		slices.Repeat(protowire.AppendTag(nil, child, protowire.EndGroupType), depth)))
+	return r
 }
 
 func (h *handler) useOwnState(ctx context.Context, verb string, o *op) {

@@ -25,7 +25,9 @@ func runActivation(r *recorder) {
 		r.run(do("timer.set", key("timer"), 1, ttl(key("fired"))))
 		r.run(do("task.start", key("ended"), 0))
 		r.run(do("task.start", key("dead"), 0, do("effect.call", "Run", 0), failWith(codes.NotFound)))
+		r.run(do("task.start", key("pending"), 0, failWith(codes.Unavailable)))
 		time.Sleep(time.Second)
+		r.discardPending(key("pending"))
 		r.resolveDeadLetters(discardLetters)
 	}
 
@@ -63,19 +65,49 @@ func runRowDepth(r *recorder) {
 			r.call("Run", put)
 			r.run(at(indexedTable, do("scan.table", parent, 0)))
 		}
+
+		key := parent + "/groups"
+		r.call("Run", labeled("deep groups", do("row.groups", key, 2*format.MaxRowDepth)))
+		r.run(do("row.get", key, 0))
 	}
 
+	readDeep := at(indexedTable, do("row.get", "a/old/1", 0))
 	putAll("a/old")
+	r.call("Run", labeled("old row.get", readDeep))
 	r.activate()
 	putAll("a/new")
+	r.call("Run", labeled("new row.get", readDeep))
 	r.run(at(indexedTable, do("row.delete", "a/old/1", 0)))
 	r.run(at(indexedTable, do("scan.table", "a", 0)))
+}
+
+// runKeyErrors stores the errors for invalid keys in idempotency records. Between them, the group's
+// only replica activates protocol 3 within its epoch.
+func runKeyErrors(r *recorder) {
+	failAll := func(age string) {
+		for _, o := range []*op{do("row.delete", "", 0), at(shortTopic, do("topic.append", "a//b", 1))} {
+			label := age + " " + o.GetName()
+			r.call("Run", labeled(label, o), "idempotency-key", label)
+		}
+	}
+
+	failAll("old")
+	useBuild(r.t, format.KeyErrorProtocol)
+	r.restart()
+	check(r.t, finalize(r.t, r.Cluster, format.KeyErrorProtocol))
+	failAll("new")
+	r.restart()
 }
 
 // runHeldTasks restores timers and tasks that then start tasks, with and without random numbers.
 func runHeldTasks(r *recorder) {
 	start := func(key string, done ...*op) *op { return do("task.start", key, 0, done...) }
 	useRand := observe
+
+	// The first timer becomes a dead letter. The second replaces its script.
+	r.run(at(leaseTimer, do("timer.set", "a/dead", 1, do("effect.call", "Run", 0), failWith(codes.NotFound))))
+	time.Sleep(time.Second)
+	r.run(do("timer.set", "a/dead", 3_600_000, start("a/before retried"), useRand, start("a/after retried")))
 
 	r.run(do("timer.set", "a/random", 1000, start("a/before"), useRand, start("a/after")))
 	r.run(do("timer.set", "a/named", 1000, start("a/named")))
@@ -89,6 +121,21 @@ func runHeldTasks(r *recorder) {
 	r.restore(snapshot)
 	time.Sleep(40 * time.Second)
 	r.run(useRand, start("a/call"), do("task.pending", "a/after", 0))
+
+	// The first retry fires the dead timer, and the second releases the task that it has started.
+	r.resolveDeadLetters(retryLetters)
+	r.resolveDeadLetters(retryLetters)
+}
+
+// runHeldEnvTasks restores a timer that starts tasks before and after it reads from an Env.
+func runHeldEnvTasks(r *recorder) {
+	readEnv := do("own.env", "", 0)
+	r.run(do("timer.set", "a", 1000, do("task.start", "a/before", 0), readEnv, do("task.start", "a/after Env", 0)))
+	snapshot, err := r.SaveSnapshot()
+	check(r.t, err)
+
+	r.restore(snapshot)
+	time.Sleep(40 * time.Second)
 }
 
 // runServiceID logs each change of a slot's record, with several IDs of services. The result of a

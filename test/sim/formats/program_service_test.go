@@ -98,9 +98,9 @@ type interpreter struct {
 	callee *grpc.ClientConn
 	// own is the state of a service without tables, and otherwise nil.
 	own *row
-	env *replica.Env // nil with tables
-	// hasTasks is the field of the program.
-	hasTasks bool
+	env *replica.Env // nil with tables, unless hasEnv is set
+	// hasTasks and hasEnv are the fields of the program.
+	hasTasks, hasEnv bool
 	// evaluations counts the calls of Wait's conditions. A real one may count them in a variable.
 	evaluations atomic.Int64
 }
@@ -241,8 +241,10 @@ func newInterpreter(kind stateKind, callee *grpc.ClientConn) *interpreter {
 
 func (s *interpreter) register(r grpc.ServiceRegistrar) {
 	r.RegisterService(&interpreterDesc, s)
-	if s.own != nil {
+	if s.own != nil || s.hasEnv {
 		s.env = replica.NewEnv(r)
+	}
+	if s.own != nil {
 		replica.RegisterTimers(r, timers[plainTimer].Handle(s.fire), timers[leaseTimer].Handle(s.fire))
 	}
 }
@@ -270,14 +272,14 @@ func (s *interpreter) declarations(isLatest bool) []understudy.Declaration {
 	}))
 }
 
-// interpreterOptions returns the options of the latest release, or of the one before it.
-func interpreterOptions(kind stateKind, isLatest bool) []replica.Option {
+// options returns the options of the latest release, or of the one before it.
+func (p program) options(isLatest bool) []replica.Option {
 	options := []replica.Option{replica.WithStockClients(),
 		replica.WithPrincipal(userOf), replica.WithIncomingMetadata("note")}
-	if kind != inReplayLog {
+	if p.kind != inReplayLog {
 		options = append(options, replica.WithPrimaryOnly(interpreterPrefix+"Decide", interpreterPrefix+"Settle"))
 	}
-	if kind != inTables {
+	if p.kind != inTables || p.hasEnv {
 		return options
 	}
 

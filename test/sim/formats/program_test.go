@@ -157,7 +157,7 @@ func (p program) replay(t *testing.T, b *bucket, seen eventSet, emit func(trace,
 // replayTimeline replays from each base to the next, so that every checkpoint is restored too.
 func (r replayer) replayTimeline(timeline archive.Timeline) error {
 	if timeline.Group == calleeGroup {
-		r.program = program{kind: inTables, hasTasks: r.hasTasks}
+		r.program = program{kind: inTables, hasTasks: r.hasTasks, hasEnv: r.hasEnv}
 	}
 	dir := path.Join(timeline.Group, timeline.Name)
 	if timeline.Superseded {

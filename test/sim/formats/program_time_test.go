@@ -3,6 +3,8 @@ package formats
 import (
 	"fmt"
 	"time"
+
+	"github.com/understudy-rpc/understudy/internal/clock"
 )
 
 // runNanoseconds sets timers and TTLs whose times have random nanoseconds, from entries whose times
@@ -26,10 +28,10 @@ func runNanoseconds(r *recorder) {
 			at(longTopic, do("topic.ttl-ns", key, int(delay))))
 		r.run(set, at(timer, do("timer.due", key, 0)), at(plainTable, do("row.expiry", key, 0)))
 
-		if i == 100 { // the outage extends the leases by their terms
+		if i == 100 { // the outage extends the leases by their terms, and logs a step of the time
 			r.awaitUpload()
 			r.Stop(0)
-			time.Sleep(3*time.Second + 123456789)
+			time.Sleep(clock.Tolerance + 123456789)
 			r.Start(0)
 			r.Primary()
 		}

@@ -43,7 +43,8 @@ type tracedStep struct {
 func (p program) trace(t *testing.T, file []byte, visit func(tracedStep) error) error {
 	s := newInterpreter(p.kind, dialCallee(t, 0))
 	s.hasTasks = p.hasTasks
-	f, err := openOffline(t, s, p.kind, file)
+	s.hasEnv = p.hasEnv
+	f, err := p.openOffline(t, s, file)
 	if err != nil {
 		return err
 	}
@@ -75,19 +76,19 @@ func (p program) trace(t *testing.T, file []byte, visit func(tracedStep) error) 
 }
 
 // openOffline restores the checkpoint of a snapshot file into s.
-func openOffline(t *testing.T, s *interpreter, kind stateKind, file []byte) (replay.File, error) {
+func (p program) openOffline(t *testing.T, s *interpreter, file []byte) (replay.File, error) {
 	state := replica.State(s)
-	if kind == inTables {
+	if p.kind == inTables {
 		state = replica.Tables(s.declarations(true)...)
 	}
-	if kind == inReplayLog {
+	if p.kind == inReplayLog {
 		state = replica.LogReplay(func(r grpc.ServiceRegistrar) {
-			newInterpreter(kind, s.callee).register(r)
+			newInterpreter(p.kind, s.callee).register(r)
 		}, maxReplayLog)
 	}
 
 	hooks := new(replay.Hooks)
-	options := append(interpreterOptions(kind, true), replica.WithName("replay"), replica.WithStore(memory.NewStore()),
+	options := append(p.options(true), replica.WithName("replay"), replica.WithStore(memory.NewStore()),
 		replica.WithLogger(slog.New(slog.DiscardHandler)))
 	r, err := replica.New(replay.NewContext(context.Background(), hooks), "etcd:///test", state, options...)
 	check(t, err)
