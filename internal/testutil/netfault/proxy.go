@@ -7,6 +7,8 @@ import (
 	"sync"
 )
 
+const anyPort = "127.0.0.1:0"
+
 // A Proxy accepts connections on a loopback port and forwards each over a Link.
 type Proxy struct {
 	listener net.Listener
@@ -16,13 +18,18 @@ type Proxy struct {
 
 // NewProxy starts a proxy that forwards every connection to target (host:port) over link.
 func NewProxy(target string, link *Link) (*Proxy, error) {
-	return listen(func(ctx context.Context, client net.Conn) { link.forward(ctx, client, target) })
+	return NewProxyAt(anyPort, target, link)
+}
+
+// NewProxyAt is like NewProxy, but listens on addr.
+func NewProxyAt(addr, target string, link *Link) (*Proxy, error) {
+	return listen(addr, func(ctx context.Context, client net.Conn) { link.forward(ctx, client, target) })
 }
 
 // NewRouter starts a proxy for clients that dial with Via. route returns the link to a target, or
 // nil to refuse the connection; it is called concurrently.
 func NewRouter(route func(target string) *Link) (*Proxy, error) {
-	return listen(func(ctx context.Context, client net.Conn) {
+	return listen(anyPort, func(ctx context.Context, client net.Conn) {
 		var target string
 		// Fscanln reads byte by byte and stops at the newline, so it consumes no payload.
 		if _, err := fmt.Fscanln(client, &target); err == nil {
@@ -36,8 +43,8 @@ func NewRouter(route func(target string) *Link) (*Proxy, error) {
 }
 
 // listen calls serve for each accepted connection. serve must close the connection.
-func listen(serve func(context.Context, net.Conn)) (*Proxy, error) {
-	listener, err := net.Listen("tcp", "127.0.0.1:0")
+func listen(addr string, serve func(context.Context, net.Conn)) (*Proxy, error) {
+	listener, err := net.Listen("tcp", addr)
 	if err != nil {
 		return nil, err
 	}
