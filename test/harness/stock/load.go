@@ -175,17 +175,32 @@ func (l *Load) AwaitProgress(ctx context.Context) error {
 	return errors.Join(err, failures)
 }
 
+// awaitSubscribers waits until each subscriber has received an entry. It fails for one that has
+// stopped, but not for a slow one: grpcio hands a stream one message at a time, in turn with all
+// open calls, so on a busy machine the writers leave a Python subscriber far behind.
 func (l *Load) awaitSubscribers(ctx context.Context, number uint64) error {
-	return process.Poll(ctx, stepTimeout, func() error {
-		for _, c := range l.clients {
-			for _, feed := range c.allFeeds() {
-				if len(feed) == 0 || feed[len(feed)-1].number < number {
-					return fmt.Errorf("a subscriber of %s does not receive entry %d", c.Name, number)
+	for {
+		var last feedRecord // of the first subscriber that is behind
+		err := process.Poll(ctx, stepTimeout, func() error {
+			for _, c := range l.clients {
+				for _, feed := range c.allFeeds() {
+					last = feedRecord{}
+					if len(feed) > 0 {
+						last = feed[len(feed)-1]
+					}
+					if last.number < number {
+						return fmt.Errorf("a subscriber of %s stops at entry %d of %d", c.Name, last.number, number)
+					}
 				}
 			}
+			return nil
+		})
+
+		hasStopped := time.Since(last.at) >= stepTimeout
+		if err == nil || hasStopped || ctx.Err() != nil {
+			return err
 		}
-		return nil
-	})
+	}
 }
 
 // Delays is what a client has observed in a period.
