@@ -4,6 +4,7 @@
 # Runs: weekly
 #
 # It installs the clients and proxies in the user's cache directory. RUN=regexp selects tests.
+# The tests print their measurements after "figure:", and their time limits need an idle machine.
 
 cd "$(dirname "$0")"
 tools=${XDG_CACHE_HOME:-$HOME/.cache}/understudy-clients

@@ -12,6 +12,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/understudy-rpc/understudy/test/harness/cluster"
 )
@@ -38,6 +39,21 @@ func TestMain(m *testing.M) {
 	}
 	if err != nil {
 		log.Fatal(err)
+	}
+}
+
+// logFigure logs a measurement that the docs cite. To list them, search the output for "figure:".
+func logFigure(t *testing.T, format string, args ...any) {
+	t.Helper()
+	t.Logf("figure: %s: %s", t.Name(), fmt.Sprintf(format, args...))
+}
+
+// wantWithin logs a time that the docs limit, and checks it. The limits assume an idle machine.
+func wantWithin(t *testing.T, what string, got, limit time.Duration) {
+	t.Helper()
+	logFigure(t, "%s took %v; the limit is %v", what, got.Round(time.Millisecond), limit)
+	if got > limit {
+		t.Errorf("%s exceeds its limit", what)
 	}
 }
 

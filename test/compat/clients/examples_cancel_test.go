@@ -52,13 +52,15 @@ func TestCanceledOperationsOfTheExamplesLeaveNothingBehind(t *testing.T) {
 			start(3, stock.Command{Do: stock.DoFail, Code: codes.Unavailable})
 			running.Wait()
 			g.awaitIdle(c)
+			logFigure(t, "after 100 canceled subscriptions and 6 canceled waits, no stream or thread remains")
 
 			added, err := c.Append(ctx)
 			g.check(err)
 			job, err := c.Do(ctx, stock.Command{Do: stock.DoTake, WaitMs: 10, Async: tt.isAsync, AbortAfterMs: 30_000})
 			if err != nil || job.Number != added.Number {
-				t.Errorf("got job %d and %v, want job %d; a canceled wait may have it", job.Number, err, added.Number)
+				t.Fatalf("got job %d and %v, want job %d; a canceled wait may have it", job.Number, err, added.Number)
 			}
+			logFigure(t, "no canceled wait has taken the next job")
 		})
 	}
 }

@@ -44,11 +44,12 @@ func TestExamplesLeaveAReplicaIfAllRejectHealthChecks(t *testing.T) {
 
 	faults := []struct {
 		name   string
+		limit  time.Duration
 		strike func(*logGroup)
 	}{
-		{"freeze", func(g *logGroup) { g.check(g.Replica(entry).Stop()) }},
-		{"kill", func(g *logGroup) { g.Replica(entry).KillAndWait() }},
-		{"isolation", func(g *logGroup) { g.forEachPeerLink(entry, (*netfault.Link).Stall) }},
+		{"freeze", 2 * time.Second, func(g *logGroup) { g.check(g.Replica(entry).Stop()) }},
+		{"kill", 2 * time.Second, func(g *logGroup) { g.Replica(entry).KillAndWait() }},
+		{"isolation", 7 * time.Second, func(g *logGroup) { g.forEachPeerLink(entry, (*netfault.Link).Stall) }},
 	}
 	for _, code := range []codes.Code{codes.Unauthenticated, codes.Unknown, codes.Unavailable} {
 		for _, fault := range faults {
@@ -63,9 +64,7 @@ func TestExamplesLeaveAReplicaIfAllRejectHealthChecks(t *testing.T) {
 				start := time.Now()
 				fault.strike(g)
 				g.check(load.AwaitProgress(t.Context()))
-				for _, c := range clients {
-					t.Logf("%s: %+v", c.Name, load.Delays(c, start))
-				}
+				g.wantDelays(load, clients, start, fault.limit)
 				_, err := load.Finish(t.Context(), 0)
 				g.check(err)
 			})

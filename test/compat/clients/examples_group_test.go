@@ -46,7 +46,8 @@ type logGroup struct {
 	peerLinks [stock.GroupSize][stock.GroupSize]netfault.Link // by the dialing and the dialed replica
 }
 
-func startLogGroup(t *testing.T) *logGroup {
+// startLogGroup starts a group whose replicas get further flags of runLogReplica.
+func startLogGroup(t *testing.T, flags ...string) *logGroup {
 	t.Helper()
 	if *clientsDir == "" {
 		t.Skip("needs other programs: run make suite NAME=clients")
@@ -60,7 +61,7 @@ func startLogGroup(t *testing.T) *logGroup {
 	var err error
 	g.Group, err = stock.NewGroup(stock.Config{
 		Service: "log", Etcd: etcdproc.Start(t).Addr(), Dir: dir, Clients: *clientsDir,
-		Args: func(i int) []string { return []string{logReplica, "-router", routers[i]} },
+		Args: func(i int) []string { return append([]string{logReplica, "-router", routers[i]}, flags...) },
 	})
 	g.check(err)
 	t.Cleanup(g.Stop)
@@ -153,6 +154,16 @@ func (g *logGroup) finish(load *stock.Load) {
 	g.t.Logf("%d writes: none failed, and no write, job or subscriber's entry was lost or repeated", writes)
 }
 
+// wantDelays checks how long the writes and subscribers of each client have waited since start.
+func (g *logGroup) wantDelays(load *stock.Load, clients []*stock.Client, start time.Time, limit time.Duration) {
+	g.t.Helper()
+	for _, c := range clients {
+		delays := load.Delays(c, start)
+		wantWithin(g.t, "the slowest write of "+c.Name, delays.SlowestWrite, limit)
+		wantWithin(g.t, "the longest silence of a subscriber of "+c.Name, delays.Staleness, limit)
+	}
+}
+
 // forEachPeerLink calls f with each link between a replica and the others.
 func (g *logGroup) forEachPeerLink(i int, f func(*netfault.Link)) {
 	for other := range stock.GroupSize {
@@ -216,6 +227,7 @@ func (c limitedConn) Read(p []byte) (int, error) {
 func runLogReplica(args []string) error {
 	f := flag.NewFlagSet(logReplica, flag.ContinueOnError)
 	router := f.String("router", "", "")
+	token := f.String("token", "", "")
 	service := f.String("service", "", "")
 	name := f.String("name", "", "")
 	etcd := f.String("etcd", "", "")
@@ -247,18 +259,25 @@ func runLogReplica(args []string) error {
 	defer j.Close()
 
 	readiness := health.NewServer()
-	r, err := replica.New(context.Background(), "etcd://"+*etcd+"/"+*service, stock.Tables(),
+	replicaOptions := []replica.Option{
 		replica.WithName(*name), replica.WithJournal(j), replica.WithHealthServer(readiness),
 		replica.WithPeerListener(peers, creds, creds), replica.WithPeerDialer(netfault.Via(*router)),
-		replica.WithStockClients(), replica.WithPrincipal(replica.Anonymous))
+		replica.WithStockClients(), replica.WithPrincipal(replica.Anonymous),
+	}
+	serverOptions := []grpc.ServerOption{grpc.Creds(creds)}
+	if auth := tokenAuth(*token); auth != "" {
+		replicaOptions = append(replicaOptions, replica.WithSessionAuth(auth.check))
+		serverOptions = append(serverOptions,
+			grpc.ChainUnaryInterceptor(auth.intercept), grpc.ChainStreamInterceptor(auth.interceptStream))
+	}
+	r, err := replica.New(context.Background(), "etcd://"+*etcd+"/"+*service, stock.Tables(), replicaOptions...)
 	if err != nil {
 		return err
 	}
 
 	agent := new(stock.Agent)
 	outermost := []grpc.ServerOption{grpc.ChainUnaryInterceptor(new(attemptScripts).intercept), agent.TakeGate()}
-	options := slices.Concat(outermost, interceptor.ServerOptions(r), agent.ServerOptions())
-	s := grpc.NewServer(append(options, grpc.Creds(creds))...)
+	s := grpc.NewServer(slices.Concat(outermost, interceptor.ServerOptions(r), agent.ServerOptions(), serverOptions)...)
 	stock.Register(r.Registrar(s))
 	healthpb.RegisterHealthServer(s, readiness)
 	agent.Start(r, os.Stdout)

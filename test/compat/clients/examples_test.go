@@ -330,11 +330,20 @@ func TestExamplesSendALargeRequestOverASlowLink(t *testing.T) {
 }
 
 func TestBlockedExamplesKeepTheirReplica(t *testing.T) {
-	const blocks = 4
+	const (
+		blocks  = 4
+		blockMs = 3000
+		// A client rightly leaves a replica that answers later than this. With the default, the
+		// delay below would leave a busy machine only 150 ms for each check.
+		checkIntervalMs = 1500
+	)
 
 	forEachKind(t, func(t *testing.T, g *logGroup, kind stock.Kind) {
 		ctx := t.Context()
-		c := g.connect(kind, g.Addrs(), 0)
+		c, err := g.StartClient(kind)
+		g.check(err)
+		c.Options.CheckIntervalMs = checkIntervalMs
+		g.check(c.Connect(ctx, g.Addrs(), 0))
 		load := g.StartLoad(ctx, stock.LoadConfig{Subscribers: 1}, c)
 
 		// The delay lets each block begin while a check is unanswered. It would also make the
@@ -349,7 +358,7 @@ func TestBlockedExamplesKeepTheirReplica(t *testing.T) {
 				return nil
 			}))
 
-			_, err := c.Do(ctx, stock.Command{Do: stock.DoBlock, WaitMs: 2000})
+			_, err := c.Do(ctx, stock.Command{Do: stock.DoBlock, WaitMs: blockMs})
 			g.check(err)
 			g.check(load.AwaitProgress(ctx))
 			if entry := g.entryReplica(c); entry != 0 {
@@ -383,7 +392,9 @@ func TestExamplesReturnFinalErrorsAtOnce(t *testing.T) {
 		wantOneAttempt(stock.Command{Do: stock.DoSubscribe, After: 1 << 30}, codes.OutOfRange)
 
 		// A read's error is not stored. The limits end the retries if the client makes any.
+		start := time.Now()
 		wantOneAttempt(stock.Command{Do: stock.DoFailRead, TimeoutMs: 5000}, codes.Unknown)
+		logFigure(t, "a read's plain error took %v", time.Since(start).Round(time.Millisecond))
 		wantOneAttempt(stock.Command{Do: stock.DoFailStream, AbortAfterMs: 5000}, codes.Unknown)
 	})
 }

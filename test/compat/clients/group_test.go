@@ -30,6 +30,7 @@ type group struct {
 
 	addrs, peerAddrs, monitoringAddrs [groupSize]string
 	replicas                          [groupSize]*process.Child[query, report]
+	proxy                             *process.Process // the latest one
 }
 
 func (g *group) start() (err error) {
@@ -89,7 +90,7 @@ func (g *group) startProxy(program string) (addr string, err error) {
 		return "", err
 	}
 	args := map[string][]string{"nginx": {"-p", g.dir, "-c", path}, "haproxy": {"-f", path}}
-	g.launcher.Start(process.Spec{Name: program, Program: program, Args: args[program]})
+	g.proxy = g.launcher.Start(process.Spec{Name: program, Program: program, Args: args[program]})
 	return addr, nil
 }
 

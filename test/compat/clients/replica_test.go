@@ -9,6 +9,7 @@ import (
 	"net"
 	"net/http"
 	"os"
+	"runtime"
 	"slices"
 	"strconv"
 	"sync"
@@ -37,6 +38,7 @@ type service struct {
 
 var serviceDesc = testservice.Describe("clients.Ledger", testservice.Unary("Add", (*service).add),
 	testservice.Unary("AddOnce", (*service).addOnce).Idempotent(),
+	testservice.Unary("AddSlowly", (*service).addSlowly),
 	testservice.Unary("Reject", (*service).reject).ReadOnly(),
 	testservice.Streaming[*service, text, text]("AddEach", true, true, (*service).addEach))
 
@@ -50,6 +52,16 @@ func (s *service) add(_ context.Context, in text) (text, error) {
 func (s *service) addOnce(ctx context.Context, in text) (text, error) {
 	if i := slices.Index(s.all(), in.Value); i >= 0 {
 		return wrapperspb.String(strconv.Itoa(i)), nil
+	}
+	return s.add(ctx, in)
+}
+
+// slowCall is the time for which addSlowly keeps a processor busy.
+const slowCall = 30 * time.Millisecond
+
+func (s *service) addSlowly(ctx context.Context, in text) (text, error) {
+	for start := time.Now(); time.Since(start) < slowCall; {
+		runtime.Gosched()
 	}
 	return s.add(ctx, in)
 }

@@ -83,6 +83,13 @@ type Command struct {
 	TLS        string   `json:"tls,omitempty"`
 	ServerName string   `json:"serverName,omitempty"`
 	RoundRobin bool     `json:"roundRobin,omitempty"`
+	DialOptions
+}
+
+// DialOptions configure a client of examples/. The zero value selects its defaults.
+type DialOptions struct {
+	Authorization   string `json:"authorization,omitempty"` // sent as call credentials, as in the README
+	CheckIntervalMs int    `json:"checkIntervalMs,omitempty"`
 }
 
 func (c Command) String() string { return c.Do }
@@ -104,6 +111,7 @@ type Reply struct {
 // A Client is a Node or Python process. Its methods are safe for concurrent use.
 type Client struct {
 	Kind
+	Options DialOptions // set it before Dial or Connect
 
 	config Config
 	child  *process.Child[Command, Reply]
@@ -155,7 +163,7 @@ func (c *Client) Append(ctx context.Context) (Reply, error) {
 // Dial replaces the process's client by one for addrs. It makes no call.
 func (c *Client) Dial(ctx context.Context, addrs []string) error {
 	_, err := c.Do(ctx, Command{Do: doConnect, Addresses: addrs, RoundRobin: c.roundRobin,
-		TLS: filepath.Join(c.config.Dir, clientTLS), ServerName: c.config.Service})
+		TLS: filepath.Join(c.config.Dir, clientTLS), ServerName: c.config.Service, DialOptions: c.Options})
 	return err
 }
 

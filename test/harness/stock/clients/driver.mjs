@@ -37,12 +37,13 @@ let ticker;
 let log = console.warn;
 
 const commands = {
-  connect({ addresses, tls, serverName, roundRobin }) {
+  connect({ addresses, tls, serverName, roundRobin, authorization, checkIntervalMs }) {
     client?.close();
     const Client = roundRobin ? RoundRobin : Replicas;
-    client = new Client({ addresses, credentials: loadTls(tls), serverName, log: (line) => log(line) });
+    const credentials = authorization ? withToken(loadTls(tls), authorization) : loadTls(tls);
+    client = new Client({ addresses, credentials, serverName, checkIntervalMs, log: (line) => log(line) });
     clearInterval(ticker);
-    ticker = setInterval(() => clock.emit('tick'), 250);
+    ticker = setInterval(() => clock.emit('tick'), checkIntervalMs ?? 250);
   },
 
   close() {
@@ -115,6 +116,15 @@ const commands = {
     Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, waitMs);
   },
 };
+
+function withToken(tls, authorization) {
+  const token = grpc.credentials.createFromMetadataGenerator((_, callback) => {
+    const metadata = new grpc.Metadata();
+    metadata.set('authorization', authorization);
+    callback(null, metadata);
+  });
+  return grpc.credentials.combineChannelCredentials(tls, token);
+}
 
 function callOptions({ timeoutMs, key, token, metadataKey, abortAfterMs, emptyKey }) {
   const options = { timeoutMs, key: emptyKey ? '' : key };

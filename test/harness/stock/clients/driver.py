@@ -46,7 +46,12 @@ class Driver:
         if self.client:
             self.client.close()
         kind = RoundRobin if c.get("roundRobin") else Replicas
-        self.client = kind(LogStub, c["addresses"], credentials=load_tls(c["tls"]), server_name=c["serverName"])
+        options = {"credentials": load_tls(c["tls"]), "server_name": c["serverName"]}
+        if "authorization" in c:
+            options["credentials"] = with_token(options["credentials"], c["authorization"])
+        if "checkIntervalMs" in c:
+            options["check_interval"] = c["checkIntervalMs"] / 1000
+        self.client = kind(LogStub, c["addresses"], **options)
 
     def close(self, _):
         self.client.close()
@@ -101,6 +106,13 @@ class Driver:
     def block(self, c):
         # A function of a PyDLL keeps the interpreter's lock, so no other thread runs.
         ctypes.PyDLL(None).usleep(c["waitMs"] * 1000)
+
+
+def with_token(tls: grpc.ChannelCredentials, authorization: str) -> grpc.ChannelCredentials:
+    def add_token(_: grpc.AuthMetadataContext, callback: grpc.AuthMetadataPluginCallback) -> None:
+        callback([("authorization", authorization)], None)
+
+    return grpc.composite_channel_credentials(tls, grpc.metadata_call_credentials(add_token))
 
 
 def call_options(command):
