@@ -102,7 +102,7 @@ func TestExamplesLoseNothingInPartitionsOfTheEntryReplica(t *testing.T) {
 		return func() { g.forEachPeerLink(i, (*netfault.Link).Resume) }
 	})
 
-	// A NAT forgets all connections. No check gets an answer, so only keepalive can help.
+	// A NAT forgets all connections, so only a new one gets an answer.
 	start := time.Now()
 	for i := range links {
 		links[i].HalfOpen()
