@@ -210,16 +210,7 @@ func TestExpiredTokenEndsOrderedStreamsAfterThreeToFourSeconds(t *testing.T) {
 		}
 
 		opened := time.Now()
-		stream, err := testpb.NewTestServiceClient(c.Dial("client")).PingStream(t.Context())
-		if err == nil {
-			err = stream.Send(new(testpb.PingStreamRequest))
-		}
-		if err == nil {
-			_, err = stream.Recv()
-		}
-		if err != nil {
-			t.Fatal(err)
-		}
+		openPingStream(t.Context(), t, c)
 
 		expired.Store(true)
 		<-rejected
@@ -231,4 +222,53 @@ func TestExpiredTokenEndsOrderedStreamsAfterThreeToFourSeconds(t *testing.T) {
 		time.Sleep(1100 * time.Millisecond)
 		wantHandlers("4 s after the rejection", 0)
 	})
+}
+
+// The final status of an aborted stream waits for a tick, which an expired session never sends.
+func TestCallerLearnsThatItsOrderedStreamEndedWithItsSession(t *testing.T) {
+	t.Parallel()
+	for name, renewal := range map[string]time.Duration{"renewed too late": time.Minute, "never renewed": time.Hour} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			synctest.Test(t, func(t *testing.T) {
+				var expired atomic.Bool
+				checkSession := func(context.Context) error {
+					if expired.Load() {
+						return status.Error(codes.Unauthenticated, "expired")
+					}
+					return nil
+				}
+				c := startPings(t, nil, understudytest.ReplicaOptions(replica.WithSessionAuth(checkSession)))
+
+				ctx, cancel := context.WithTimeout(t.Context(), 5*time.Minute)
+				defer cancel()
+				stream := openPingStream(ctx, t, c)
+				expired.Store(true)
+				start := time.Now()
+				defer time.AfterFunc(30*time.Second+renewal, func() { expired.Store(false) }).Stop()
+
+				// The next check comes after 30 s, and the session expires 30 s later.
+				_, err := stream.Recv()
+				if took := time.Since(start); status.Code(err) != codes.Unknown || took > 65*time.Second {
+					t.Errorf("Recv returned %v after %v, want Unknown after about a minute", err, took)
+				}
+			})
+		})
+	}
+}
+
+// openPingStream returns a stream whose handler has answered a message.
+func openPingStream(ctx context.Context, t *testing.T, c *understudytest.Cluster) testpb.TestService_PingStreamClient {
+	t.Helper()
+	stream, err := testpb.NewTestServiceClient(c.Dial("client")).PingStream(ctx)
+	if err == nil {
+		err = stream.Send(new(testpb.PingStreamRequest))
+	}
+	if err == nil {
+		_, err = stream.Recv()
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	return stream
 }

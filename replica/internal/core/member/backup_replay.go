@@ -144,7 +144,7 @@ func (m *State) finishReplay(turns []executor.Entry) {
 
 // forgetSession drops what the member keeps for a session that has expired.
 func (m *State) forgetSession(s orderstate.Session) {
-	m.clients.known[s].endReads()
+	m.clients.known[s].endRPCs()
 	m.clients.known[s].discharge()
 	delete(m.clients.known, s)
 	delete(m.clients.openStreams, s)
