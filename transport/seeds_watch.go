@@ -353,12 +353,18 @@ func (w *recordWatch) follow(ctx context.Context, from source) (answered bool, e
 // The seed must show the ID of the replica's group, so it can still announce that another shard was
 // restored.
 func (w *recordWatch) checkSeed(ctx context.Context, seed source, view election.State, witness *groupConn) error {
-	isKnownGroup := view.Group.ID != 0 && view.Group.ID == w.c.acceptedRecord().Group.ID
-	if isKnownGroup {
+	own := w.c.acceptedRecord()
+	witnessed := witness.acceptedRecord()
+	isKnownGroup := view.Group.ID != 0 && view.Group.ID == own.Group.ID
+
+	// The empty replicas of a group that is down answer until they become its replacement. They
+	// serve nothing, and calls would fail with "the group is down" although it is back.
+	areBothDown := own.IsDown() && witnessed.IsDown()
+	if isKnownGroup || areBothDown {
 		return nil
 	}
 
-	want := witness.acceptedRecord().Group.ID
+	want := witnessed.Group.ID
 	got, err := w.readGroupID(ctx, seed, witness.name)
 	if err == nil && got != want {
 		err = fmt.Errorf("it leads to group %x, but a replica of group %x has just answered; "+
