@@ -1,5 +1,5 @@
 # Suite: Runs the Node and Python clients of examples/ through faults, and round robin behind nginx and HAProxy.
-# Duration: 6 minutes
+# Duration: 9 minutes
 # Needs: Debian 12, micromamba
 # Runs: weekly
 #
