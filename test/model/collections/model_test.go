@@ -50,6 +50,24 @@ func (m *model) runCall(tr *trace, c call) {
 	tr.add("call returns %v", m.code)
 }
 
+// orderOverdue decides whether an overdue timer fires before the overdue TTL of the row that it
+// reads. The timer holds its call's keys, and the TTL only that of its row, so both orders are
+// right. isTimerFirst has the one that the tables have chosen, by key.
+func (m *model) orderOverdue(isTimerFirst map[string]bool) {
+	isOverdue := func(r row) bool { return r.isDue && r.due <= m.now }
+	for i, timer := range m.rows {
+		j, found := slices.BinarySearchFunc(m.rows, row{table: 0, key: timer.key}, compareRows)
+		if timer.table != timerTable || !isOverdue(timer) || !found || !isOverdue(m.rows[j]) {
+			continue
+		}
+		if isTimerFirst[timer.key] {
+			m.rows[i].due = m.rows[j].due - 1
+		} else {
+			m.rows[j].due = timer.due - 1
+		}
+	}
+}
+
 // sleep advances the clock, fires timers and deletes expired rows.
 func (m *model) sleep(tr *trace, seconds int) {
 	m.call = call{}

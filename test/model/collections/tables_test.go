@@ -44,19 +44,20 @@ func TestTablesMatchASortedSlice(t *testing.T) {
 func compare(s *service, program []call) string {
 	m := new(model)
 	for i, c := range program {
-		var want trace
-		m.runCall(&want, c)
-		m.sleep(&want, 0) // the call may have set times in the past
-		m.runCall(&want, listAll)
-		m.sleep(&want, c.Sleep)
-		m.runCall(&want, listAll)
-
 		s.trace = nil
 		s.runCall(c)
 		s.sleep(0)
 		s.runCall(listAll)
 		s.sleep(c.Sleep)
 		s.runCall(listAll)
+
+		var want trace
+		m.runCall(&want, c)
+		m.orderOverdue(s.foundRow)
+		m.sleep(&want, 0) // the call may have set times in the past
+		m.runCall(&want, listAll)
+		m.sleep(&want, c.Sleep)
+		m.runCall(&want, listAll)
 
 		if strings.Join(s.trace, "\n") != strings.Join(want, "\n") {
 			return fmt.Sprintf("call %d differs (-model +tables):\n%s", i, cmp.Diff(want, s.trace))
@@ -84,8 +85,9 @@ type service struct {
 	call  call // the running one
 	trace trace
 
-	mu    sync.Mutex       // guards fired
-	fired map[string]trace // the timers of the current sleep, by their keys
+	mu       sync.Mutex       // guards the following fields during a sleep
+	fired    map[string]trace // the timers of the current sleep, by their keys
+	foundRow map[string]bool  // by key, whether the timer has found its row when it last fired
 }
 
 var serviceDesc = testservice.Describe("collections.Program",
@@ -117,6 +119,7 @@ func newService(t *testing.T) *service {
 	s.conn = s.unit.Dial("client")
 	s.start = understudy.Now(s.unit.Context())
 	s.fired = map[string]trace{}
+	s.foundRow = map[string]bool{}
 	return s
 }
 
@@ -152,10 +155,7 @@ func (h handler) dueTime(o op) time.Time {
 		due = understudy.Now(h.ctx).Add(time.Duration(o.Seconds) * time.Second)
 	}
 
-	// A timer and a TTL with the same time would run concurrently.
-	if o.Kind == setTimer && o.Seconds <= 0 {
-		return due.Add(-tick)
-	}
+	// A timer and a TTL with the same time would run concurrently. Overdue ones do so anyway.
 	if o.Kind == putTTL && o.Seconds > 0 {
 		return due.Add(tick)
 	}
@@ -178,6 +178,7 @@ func (s *service) sleep(seconds int) {
 
 // fire has a trace of its own, because timers with different keys can run concurrently.
 func (s *service) fire(ctx context.Context, key understudy.Path) error {
+	_, found := s.tables[0].Get(ctx, key)
 	var own trace
 	own.add("timer %q fires at %d", key, understudy.Now(ctx).Sub(s.start)/time.Second)
 	own.run(handler{s, ctx}, timerOps(string(key)), "")
@@ -185,6 +186,7 @@ func (s *service) fire(ctx context.Context, key understudy.Path) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.fired[string(key)] = append(s.fired[string(key)], own...)
+	s.foundRow[string(key)] = found
 	return nil
 }
 
