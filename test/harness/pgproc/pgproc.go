@@ -12,6 +12,7 @@ import (
 	"path/filepath"
 	"strconv"
 	"strings"
+	"sync"
 	"syscall"
 	"time"
 
@@ -32,11 +33,7 @@ type Server struct {
 // Start creates a database in dir, and waits until it accepts queries. The working directory must
 // be in a module that requires Understudy.
 func Start(ctx context.Context, dir string) (*Server, error) {
-	root, err := output(ctx, "go", "list", "-m", "-f", "{{.Dir}}", "github.com/understudy-rpc/understudy")
-	if err != nil {
-		return nil, err
-	}
-	bin, err := output(ctx, filepath.Join(root, "tools", "conda.sh"), release)
+	bin, err := install(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -53,6 +50,21 @@ func Start(ctx context.Context, dir string) (*Server, error) {
 		return nil, err
 	}
 	return s, s.start(ctx)
+}
+
+// installing keeps parallel tests from deleting each other's unfinished installation.
+var installing sync.Mutex
+
+// install returns the directory of PostgreSQL's programs, which it installs if they are missing.
+func install(ctx context.Context) (bin string, err error) {
+	root, err := output(ctx, "go", "list", "-m", "-f", "{{.Dir}}", "github.com/understudy-rpc/understudy")
+	if err != nil {
+		return "", err
+	}
+
+	installing.Lock()
+	defer installing.Unlock()
+	return output(ctx, filepath.Join(root, "tools", "conda.sh"), release)
 }
 
 // command returns the command line of one of the server's programs.
