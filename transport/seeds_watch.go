@@ -63,6 +63,14 @@ type witness struct {
 	at    time.Time // when the client last heard, asked or followed that replica
 }
 
+// recordWitness makes g the witness, unless it is down. The empty replicas of such a shard still
+// answer, and must not displace a healthy shard, which can tell a restored copy from its own.
+func (w *recordWatch) recordWitness(g *groupConn) {
+	if !g.client.IsDown() {
+		w.c.witness.Store(&witness{g, time.Now()})
+	}
+}
+
 func newRecordWatch(s *seedStore, out chan<- election.State) *recordWatch {
 	return &recordWatch{
 		seedStore: s,
@@ -124,7 +132,7 @@ func (w *recordWatch) followReplicas(ctx context.Context) (needsSeed bool) {
 			answeredBy = from.listedBy
 		}
 		if answeredBy != nil { // the silence of one replica must not outdate another's answer
-			w.c.witness.Store(&witness{answeredBy, time.Now()})
+			w.recordWitness(answeredBy)
 		}
 
 		// Wait only for a silent replica. An error may come from another deployment at its address.
@@ -353,18 +361,16 @@ func (w *recordWatch) follow(ctx context.Context, from source) (answered bool, e
 // The seed must show the ID of the replica's group, so it can still announce that another shard was
 // restored.
 func (w *recordWatch) checkSeed(ctx context.Context, seed source, view election.State, witness *groupConn) error {
-	own := w.c.acceptedRecord()
-	witnessed := witness.acceptedRecord()
-	isKnownGroup := view.Group.ID != 0 && view.Group.ID == own.Group.ID
+	isKnownGroup := view.Group.ID != 0 && view.Group.ID == w.c.acceptedRecord().Group.ID
 
-	// The empty replicas of a group that is down answer until they become its replacement. They
-	// serve nothing, and calls would fail with "the group is down" although it is back.
-	areBothDown := own.IsDown() && witnessed.IsDown()
+	// If nothing is left to keep, the check would only make calls fail with "the group is down"
+	// although its replacement serves.
+	areBothDown := w.c.client.IsDown() && witness.client.IsDown()
 	if isKnownGroup || areBothDown {
 		return nil
 	}
 
-	want := witnessed.Group.ID
+	want := witness.acceptedRecord().Group.ID
 	got, err := w.readGroupID(ctx, seed, witness.name)
 	if err == nil && got != want {
 		err = fmt.Errorf("it leads to group %x, but a replica of group %x has just answered; "+
@@ -405,7 +411,7 @@ func (w *recordWatch) recordAnswer(from source, isCached bool) {
 	}
 
 	w.waitBegan = time.Now()
-	w.c.witness.Store(&witness{from.listedBy, w.waitBegan})
+	w.recordWitness(from.listedBy)
 	if !isCached {
 		w.currentAt = w.waitBegan
 	}

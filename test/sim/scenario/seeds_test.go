@@ -45,6 +45,14 @@ func (p *addressPlan) set(owner, seed *rowGroup) {
 	p.seed = seed
 }
 
+// lead makes stableName lead to the given address of a deployment.
+func (p *addressPlan) lead(seed *rowGroup, addr string) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.seed = seed
+	p.seedAddr = addr
+}
+
 func (p *addressPlan) dial(ctx context.Context, addr string) (net.Conn, error) {
 	p.mu.Lock()
 	to := p.owner
@@ -167,6 +175,41 @@ func TestClientKeepsItsHealthyGroupBesideARestoredCopy(t *testing.T) {
 			})
 		})
 	}
+}
+
+// The record says that the group is down, but its in-sync replicas have only lost the store.
+func TestClientKeepsItsUnregisteredReplicasBesideARestoredCopy(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		production := newRowGroup(t, 2, survivesPowerCut...)
+		plan := &addressPlan{owner: production, seed: production, seedAddr: "replica0:1"}
+		client := production.withConn(plan.connect(t))
+		client.want(rowsRun, "k", "add:1", "1")
+		staging := restoredCopy(t, production)
+
+		// Only a joiner can tell the client that the registrations have expired.
+		for i := range 2 {
+			production.Link(i).Partition()
+			defer production.Link(i).Heal()
+		}
+		joiner := production.AddReplica()
+		production.Start(joiner)
+		plan.lead(production, "replica2:1")
+		resetOften := func() {
+			for range 10 {
+				time.Sleep(3 * time.Second)
+				production.Network().Reset("seeded", "replica0")
+				production.Network().Reset("seeded", "replica1")
+			}
+		}
+		resetOften()
+
+		plan.lead(staging, "replica0:1")
+		production.Kill(joiner)
+		resetOften()
+		client.want(rowsRun, "k", "add:2", "12")
+		staging.want(rowsGet, "k", "", "1")
+	})
 }
 
 // newShardedDeployment returns a service whose shards a and b own the keys of the same names.
