@@ -342,3 +342,41 @@ func TestSeedAnnouncesARestoredShardBesideACutOffReplica(t *testing.T) {
 		client.want(rowsRun, "b", "add:2", "12")
 	})
 }
+
+// The empty replicas of shard b answer too, but only those of a show which deployment is the
+// client's own.
+func TestShardThatIsDownIsNotTakenFromAnotherDeployment(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		production, _, b := newShardedDeployment(t)
+		plan := &addressPlan{owner: production, seed: production, seedAddr: "a-replica0:1"}
+		client := production.withConn(plan.connect(t))
+		client.want(rowsRun, "a", "add:1", "1")
+		client.want(rowsRun, "b", "add:1", "1")
+
+		staging, _, copyOfB := newShardedDeployment(t)
+		file, err := saveSnapshot(t, b.Cluster, false)
+		mustSucceed(t, err)
+		copyOfB.restartEmpty()
+		mustSucceed(t, restoreSnapshot(t, copyOfB.Cluster, file))
+
+		restore := b.save()
+		b.restartEmpty()
+		time.Sleep(10 * time.Second)
+		plan.set(production, staging)
+		for range 20 {
+			time.Sleep(2300 * time.Millisecond)
+			for _, host := range []string{"a-replica0", "a-replica1", "b-replica0", "b-replica1"} {
+				production.Network().Reset("seeded", host)
+			}
+		}
+
+		plan.set(production, production)
+		restore()
+		b.adoptAll()
+		time.Sleep(30 * time.Second)
+		_, _ = client.call(time.Minute, rowsGet, "b", "") // may report the loss
+		client.want(rowsRun, "b", "add:2", "12")
+		production.withConn(plan.connect(t)).want(rowsGet, "b", "", "12")
+	})
+}
