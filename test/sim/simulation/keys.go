@@ -8,6 +8,7 @@ import (
 
 	"google.golang.org/grpc"
 
+	"github.com/understudy-rpc/understudy/internal/format"
 	"github.com/understudy-rpc/understudy/replica"
 )
 
@@ -239,7 +240,9 @@ func (r Request) timer() Request {
 
 // awaitBackground waits until all timers have fired, all tasks have ended and the outbox is empty.
 func (r *run) awaitBackground() {
-	for until := r.elapsed() + recoveryTimeout; r.elapsed() < until; time.Sleep(20 * time.Millisecond) {
+	// A TTL's grace period lasts as long as the outage before it, which is shorter than the run.
+	grace := min(r.elapsed(), format.MaxTerm)
+	for until := r.elapsed() + grace + recoveryTimeout; r.elapsed() < until; time.Sleep(20 * time.Millisecond) {
 		if !slices.ContainsFunc(r.groups, func(g *run) bool {
 			s := g.cluster.Replica(g.cluster.Primary()).Status()
 			return s.Outbox.Calls+s.Timers.Pending > 0
