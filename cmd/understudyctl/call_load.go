@@ -3,10 +3,7 @@ package main
 import (
 	"context"
 	"io"
-	"os"
-	"os/signal"
 	"sync/atomic"
-	"syscall"
 	"time"
 
 	"github.com/schollz/progressbar/v3"
@@ -47,11 +44,6 @@ type loadCall struct {
 
 // run prints the responses to out, and the progress to errOut. Canceling ctx interrupts the load.
 func (l *load) run(ctx context.Context, input io.Reader, out, errOut io.Writer) error {
-	// Without a handler, a closed pipe, as after head, would kill the process before it reports.
-	brokenPipe := make(chan os.Signal, 1)
-	signal.Notify(brokenPipe, syscall.SIGPIPE)
-	defer signal.Stop(brokenPipe)
-
 	callCtx, cancelCalls := context.WithCancel(context.WithoutCancel(ctx))
 	defer cancelCalls()
 	defer context.AfterFunc(ctx, func() { time.AfterFunc(interruptTimeout, cancelCalls) })()
