@@ -223,10 +223,21 @@ func TestLoadCountsACallWhoseResponseIsNotPrinted(t *testing.T) {
 	}
 }
 
-func TestLoadWarnsThatDataLossAffectsEarlierRequests(t *testing.T) {
+// The operator would paste a list for --skip, and so omit the requests that the group has lost.
+func TestLoadKnowsOfNoExecutedRequestAfterDataLoss(t *testing.T) {
 	t.Parallel()
-	l := newLoad(1, func(context.Context, string) error { return status.Error(codes.DataLoss, "restored") })
-	wantMatch(t, l.run(t.Context(), strings.NewReader(numbered(3)), io.Discard, io.Discard), "may have lost executed")
+	l := newLoad(1, func(_ context.Context, group string) error {
+		if group == "5" {
+			return status.Error(codes.DataLoss, "restored")
+		}
+		return nil
+	})
+	l.skip = requestSet{{1, 2}, {8, 8}}
+	err := l.run(t.Context(), strings.NewReader(numbered(9)), io.Discard, io.Discard)
+	wantMatch(t, err, `^line 5: DataLoss: restored\nMay have been executed: requests 1-5,8\. The group may have lost`)
+	if regexp.MustCompile(`Executed:|--skip \d`).MatchString(fmt.Sprint(err)) {
+		t.Errorf("the report claims that requests were executed:\n%v", err)
+	}
 }
 
 func TestLoadNamesEachCauseOnce(t *testing.T) {

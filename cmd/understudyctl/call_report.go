@@ -120,20 +120,20 @@ func (r *loadReport) describe() string {
 		lines = append(lines, "interrupted")
 	}
 
-	lines = append(lines, r.describeExecuted())
+	// After DataLoss no request is known to be executed, so a --skip list could omit lost ones.
 	if r.hasDataLoss {
-		lines = append(lines, "The group may have lost executed requests. Check its data, and leave the "+
-			"requests that it lacks out of --skip.")
+		return strings.Join(append(lines, fmt.Sprintf("May have been executed: requests %v. The group may have lost "+
+			"any of them. Check its data, and repeat the command with the same input and with only those that it "+
+			"has in --skip.", union(r.skipped, r.executed, r.unknown))), "\n")
 	}
+
+	lines = append(lines, r.describeExecuted())
 	if len(r.unknown) > 0 {
 		lines = append(lines, fmt.Sprintf("May have been executed: requests %v. Check each, for example with "+
 			"understudyctl get, and add it to --skip if it was.", r.unknown))
 	}
 
-	done := slices.Clone(r.skipped)
-	for _, e := range r.executed {
-		done.add(e.first, e.last)
-	}
+	done := union(r.skipped, r.executed)
 	if done.hasGaps() || len(r.unknown) > 0 {
 		lines = append(lines, "--skip counts the requests, so do not insert or delete any. "+
 			"To omit one, add it to --skip.")

@@ -51,6 +51,14 @@ func (s *requestSet) add(first, last int) {
 	*s = merged
 }
 
+// union returns a new set with the numbers of all sets.
+func union(sets ...requestSet) (all requestSet) {
+	for _, r := range slices.Concat(sets...) {
+		all.add(r.first, r.last)
+	}
+	return all
+}
+
 func (s requestSet) has(n int) bool {
 	return slices.ContainsFunc(s, func(r requestRange) bool { return r.first <= n && n <= r.last })
 }
