@@ -20,6 +20,7 @@ import (
 
 	"filippo.io/age"
 	"google.golang.org/grpc"
+	"google.golang.org/protobuf/types/known/emptypb"
 
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/interceptor"
@@ -32,7 +33,10 @@ import (
 )
 
 // depot is a service whose Add writes the request's number plus an offset.
-type depot struct{ offset int32 }
+type depot struct {
+	offset int32
+	self   *grpc.ClientConn // for Post
+}
 
 var depotDesc = testservice.Describe("test.Depot",
 	testservice.Unary("Add", func(d *depot, ctx context.Context, in *item) (*item, error) {
@@ -41,6 +45,12 @@ var depotDesc = testservice.Describe("test.Depot",
 		items.Put(ctx, understudy.Path(in.GetName()), row)
 		return row, nil
 	}),
+	testservice.Unary("Post", func(d *depot, ctx context.Context, in *item) (*item, error) {
+		return in, d.self.Invoke(ctx, "/test.Depot/Notify", in, new(emptypb.Empty))
+	}),
+	testservice.Unary("Notify", func(*depot, context.Context, *item) (*emptypb.Empty, error) {
+		return new(emptypb.Empty), nil
+	}).OneWay(),
 	testservice.Unary("Audit", (*depot).echo),
 	testservice.Unary("Read", (*depot).echo).ReadOnly()) // with an option, Describe links the descriptors
 

@@ -93,6 +93,7 @@ var flagRows = map[string]flagRow{
 	"timeout":            {"30s", trimmed},
 	"tls":                {"certs", refused},
 	"undo":               {"true", trimmed},
+	"unsent-calls":       {"hold", trimmed},
 	"until":              {"2026-03-01T14:00:00Z", trimmed},
 	"verify-turns":       {"7", trimmed},
 	"without":            {"a,b", trimmed},

@@ -70,6 +70,7 @@ func TestUsageErrors(t *testing.T) {
 		{"handover test --verify-turns 5", "--verify-turns requires a REPLICA"},
 		{"shards move test test.a", "GROUP and --slots or --key must be given together"},
 		{"shards move test test.a --slots 7-4096", "is not a slot or a range within 0-4095"},
+		{"shards adopt test test.a --unsent-calls drop", "--unsent-calls must be send or hold"},
 		{"replace-group test a", `--replaces "" is not a group ID`},
 	} {
 		wantOutput(t, exitUsage, regexp.QuoteMeta(tt.want), strings.Fields(tt.args)...)

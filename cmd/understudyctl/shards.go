@@ -58,8 +58,9 @@ func (flags *globalFlags) withMover(
 	}
 	r := &shardsRun{service: g, in: cmd.InOrStdin(), out: cmd.OutOrStdout()}
 	drained, _ := cmd.Flags().GetStringSlice("drained") // only adopt and move have the flag
+	unsent, _ := cmd.Flags().GetString("unsent-calls")  // only adopt has the flag
 	r.Mover = mover.New(mover.Config{Service: service, Store: g.groups, Dial: g.dialPeer, RetryTimeout: retryTimeout,
-		Drained: drained,
+		Drained: drained, UnsentCalls: mover.UnsentCalls(unsent),
 		OnMoved: func(b mover.Move, remaining int) {
 			fmt.Fprintf(cmd.ErrOrStderr(), "moved %s; %d left\n", describeMove(b), remaining)
 		}})
@@ -317,8 +318,16 @@ func (r *shardsRun) run(ctx context.Context, dryRun bool, plan mover.Planner, gr
 	return nil
 }
 
+// fateOfUnsent describes the effect of each valid value of --unsent-calls.
+var fateOfUnsent = map[mover.UnsentCalls]string{
+	"":              "need a choice",
+	mover.SendCalls: "will be sent; they may execute twice unless all groups were restored from one shards save",
+	mover.HoldCalls: "will stay dead letters; see understudyctl dead-letters",
+}
+
 func newShardsAdopt(flags *globalFlags) *cobra.Command {
 	var c consent
+	var unsent string
 	cmd := &cobra.Command{
 		Use:   "adopt SERVICE GROUP",
 		Short: "Give a restored or replaced group its slots back",
@@ -331,13 +340,19 @@ Two groups that were restored at different times can both forget a move between 
 needs adopt again. The command names it, and its exit code is 4.
 
 A restore makes the unsent one-way calls between the groups dead letters. If no group serves slots,
-adopt sends them. They may execute twice unless all groups were restored from one shards save.
+and there are such calls, adopt changes nothing and exits with 2 unless you pass --unsent-calls.
+Pass send only if all groups were restored from one shards save, or the calls may execute twice.
+With hold, they stay dead letters, which the command dead-letters can list, retry or discard.
 
 Every group of the service in the store must respond, even if the map omits it. Name those that were
 drained and stopped with --drained. If such a group does own slots, they get two owners.`,
 		Example: `  understudyctl shards adopt bank bank.s2`,
 		Args:    usage(cobra.ExactArgs(2)),
 		RunE: func(cmd *cobra.Command, args []string) error {
+			fate, ok := fateOfUnsent[mover.UnsentCalls(unsent)]
+			if !ok {
+				return usageError{errors.New("--unsent-calls must be send or hold")}
+			}
 			return flags.withMover(cmd, args[0], 0, func(ctx context.Context, r *shardsRun) error {
 				a, err := r.PlanAdopt(ctx, args[1])
 				if err != nil {
@@ -345,10 +360,14 @@ drained and stopped with --drained. If such a group does own slots, they get two
 				}
 				fmt.Fprintf(r.out, "%s will adopt %d slots, %d of them without data, and delete %d outdated ones\n",
 					args[1], len(a.Adopt), a.Empty, len(a.Drop))
-				if len(a.Resend) > 0 {
-					fmt.Fprintf(r.out, "%s will send the unsent one-way calls between the groups; "+
-						"they may execute twice unless all groups were restored from one shards save\n",
-						strings.Join(a.Resend, ", "))
+				if len(a.Unsent) > 0 {
+					fmt.Fprintf(r.out, "the unsent one-way calls of %s %s\n", strings.Join(a.Unsent, ", "), fate)
+				}
+				if err := r.CheckChoice(a); err != nil {
+					if !c.dryRun {
+						return usageError{err}
+					}
+					fmt.Fprintln(r.out, err)
 				}
 				if ok, err := c.ask(r); !ok {
 					return err
@@ -357,6 +376,8 @@ drained and stopped with --drained. If such a group does own slots, they get two
 			})
 		},
 	}
+	cmd.Flags().StringVar(&unsent, "unsent-calls", "", "`choice` for the restored one-way calls between the groups: "+
+		"send (only if all groups are from one shards save) or hold (as dead letters)")
 	registerDrained(cmd)
 	c.register(cmd)
 	return cmd
@@ -365,6 +386,9 @@ drained and stopped with --drained. If such a group does own slots, they get two
 // adopt gives a group its slots back, and reports the groups that need that again.
 func (r *shardsRun) adopt(ctx context.Context, group string) error {
 	a, err := r.Adopt(ctx, group)
+	if errors.Is(err, mover.ErrUnsentCalls) { // the groups have changed since the first plan
+		return usageError{err}
+	}
 	if err == nil {
 		err = r.printLayout(ctx)
 	}

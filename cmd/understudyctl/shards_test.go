@@ -1,9 +1,17 @@
 package main
 
 import (
+	"context"
+	"errors"
 	"fmt"
+	"net"
+	"strings"
 	"testing"
 
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+
+	"github.com/understudy-rpc/understudy/interceptor"
 	"github.com/understudy-rpc/understudy/replica"
 )
 
@@ -39,4 +47,44 @@ func TestAdoptNamesAGroupThatNeedsItAgain(t *testing.T) {
 	e.want(exitOK, "shards adopt depot depot.s2", "shards adopt depot depot.s1 --yes")
 	e.want(exitOK, "", "shards adopt depot depot.s2 --yes")
 	e.want(exitOK, "", "shards list depot")
+}
+
+func TestAdoptNeedsAChoiceForUnsentCalls(t *testing.T) {
+	t.Parallel()
+	e := newArchiveEnv(t)
+	start := func() (stop func()) {
+		refuse := func(context.Context, string) (net.Conn, error) { return nil, errors.New("unreachable") }
+		conn, err := grpc.NewClient("replicated://"+e.etcd+"/depot", append(interceptor.DialOptions(),
+			grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithContextDialer(refuse))...)
+		must(t, err)
+		t.Cleanup(func() { _ = conn.Close() })
+		e.service.self = conn
+		return e.start(replica.WithCallees(conn))
+	}
+	stop := start()
+	e.await(`"Ready": true`, "status depot -o json")
+	e.want(exitOK, "", "call depot Post {}")
+	e.want(exitOK, "", "shards init depot --yes")
+	e.want(exitOK, "", "snapshot save depot FILE")
+	restore := func() {
+		command := e.restoreCommand()
+		stop()
+		stop = start()
+		e.want(exitOK, "", command)
+	}
+
+	restore()
+	const choices = "--unsent-calls send .*--unsent-calls hold"
+	e.want(exitOK, "will adopt 4096 slots.*"+choices, "shards adopt depot depot --dry-run")
+	e.want(exitUsage, choices, "shards adopt depot depot") // a declined prompt would be exitFailed
+	e.want(exitUsage, choices, "shards adopt depot depot --yes")
+	e.want(exitDegraded, "no group serves slots", "shards list depot")
+	e.want(exitOK, "stay dead letters", "shards adopt depot depot --yes --unsent-calls hold")
+	e.want(exitOK, "Notify", "dead-letters list depot")
+
+	restore()
+	e.want(exitOK, "will be sent", "shards adopt depot depot --yes --unsent-calls send")
+	if _, out, _ := ctl(e.args("dead-letters list depot")...); strings.Contains(out, "Notify") {
+		t.Errorf("the call is still a dead letter:\n%s", out)
+	}
 }

@@ -70,6 +70,8 @@ type Config struct {
 	RetryTimeout time.Duration
 	// Drained lists groups that have left the map and own no slots, so that they need not respond.
 	Drained []string
+	// UnsentCalls is what Adopt does with the calls of Adoption.Unsent. The default is to refuse.
+	UnsentCalls UnsentCalls
 	// OnMoved, if not nil, is called after each batch. remaining counts the slots still to be
 	// moved.
 	OnMoved func(batch Move, remaining int)

@@ -22,6 +22,7 @@ import (
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/internal/mover"
 	"github.com/understudy-rpc/understudy/internal/snapshot"
 	"github.com/understudy-rpc/understudy/internal/tables"
 	disks "github.com/understudy-rpc/understudy/journal"
@@ -448,11 +449,65 @@ func TestShardsSaveIsAConsistentCut(t *testing.T) {
 		for i, s := range shards {
 			mustSucceed(t, restoreSnapshot(t, s.Cluster, files[i].Bytes()))
 		}
+		shards[0].wantAdoptionRefused() // so there are calls to send
 		for _, s := range shards {
 			s.adoptAll()
 		}
 		time.Sleep(5 * time.Second)
 		wantTotal()
+	})
+}
+
+// wantAdoptionRefused checks that an adoption without a choice for the unsent calls has no effect.
+func (s shard) wantAdoptionRefused() {
+	s.t.Helper()
+	m := s.newMoverFor("")
+	before, err := m.Survey(s.t.Context(), false)
+	mustSucceed(s.t, err)
+	outbox := primaryStatus(s.Cluster).Outbox
+	if _, err := m.Adopt(s.t.Context(), s.name); !errors.Is(err, mover.ErrUnsentCalls) {
+		s.t.Errorf("Adopt returned %v, want ErrUnsentCalls", err)
+	}
+
+	after, err := m.Survey(s.t.Context(), false)
+	mustSucceed(s.t, err)
+	if !after.HasSameRecords(before) || after.Map.Version != before.Map.Version {
+		s.t.Error("the adoption has changed the slots or the map")
+	}
+	if got := primaryStatus(s.Cluster).Outbox; got.Dead != outbox.Dead {
+		s.t.Errorf("the adoption has changed the outbox from %+v to %+v", outbox, got)
+	}
+}
+
+// The receiver's later snapshot includes the payments that are unsent in the sender's.
+func TestRestoreFromDifferentSavesRepeatsNoCall(t *testing.T) {
+	withBank(t, func(t *testing.T, g *rowGroup, shards []shard, stopLoad func()) {
+		sender, receiver := shards[0], shards[1]
+		files, err := g.saveAll(shards, func(int) { time.Sleep(20 * time.Millisecond) })
+		mustSucceed(t, err)
+		stopLoad()
+		time.Sleep(time.Second)
+		balance, err := g.call(time.Minute, funcsRun, "b", "")
+		mustSucceed(t, err)
+		receiver.save()()
+		sender.restartEmpty()
+		mustSucceed(t, restoreSnapshot(t, sender.Cluster, files[0].Bytes()))
+
+		sender.wantAdoptionRefused()
+		receiver.wantAdoptionRefused()
+		for _, s := range shards {
+			_, err := s.newMoverFor(mover.HoldCalls).Adopt(t.Context(), s.name)
+			mustSucceed(t, err)
+		}
+		time.Sleep(5 * time.Second)
+		g.conn = g.Dial("auditor")
+		g.want(funcsRun, "b", "", balance)
+
+		held := len(deadLetters(t, sender.Cluster, listAction, ""))
+		discarded := len(deadLetters(t, sender.Cluster, discardAction, ""))
+		if left := len(deadLetters(t, sender.Cluster, listAction, "")); held == 0 || discarded != held || left > 0 {
+			t.Errorf("%d dead letters were held, %d were discarded, and %d are left", held, discarded, left)
+		}
 	})
 }
 

@@ -27,9 +27,13 @@ import (
 
 var withDisks = understudytest.Journals(disks.Sync)
 
-// newMover returns a mover that is closed when the test ends.
+// newMover returns a mover that is closed when the test ends. Its adoptions send the unsent calls.
 func (g *rowGroup) newMover(drained ...string) *mover.Mover {
-	m := mover.New(mover.Config{Service: "test", Store: g.Store(), Drained: drained,
+	return g.newMoverFor(mover.SendCalls, drained...)
+}
+
+func (g *rowGroup) newMoverFor(unsent mover.UnsentCalls, drained ...string) *mover.Mover {
+	m := mover.New(mover.Config{Service: "test", Store: g.Store(), Drained: drained, UnsentCalls: unsent,
 		Dial: func(r election.Replica) (*grpc.ClientConn, error) {
 			return grpc.NewClient("passthrough:///"+r.PeerAddr, grpc.WithContextDialer(g.Network().Dialer("mover")),
 				grpc.WithTransportCredentials(insecure.NewCredentials()))

@@ -168,7 +168,7 @@ func (r *run) replicaHost(i int) string { return fmt.Sprint(r.prefix, "replica",
 func isReplica(host string) bool { return strings.Contains(host, "replica") }
 
 func (r *run) newMover() *mover.Mover {
-	return mover.New(mover.Config{Service: group, Store: r.cluster.Store(),
+	return mover.New(mover.Config{Service: group, Store: r.cluster.Store(), UnsentCalls: mover.SendCalls,
 		Dial: func(to election.Replica) (*grpc.ClientConn, error) {
 			return grpc.NewClient("passthrough:///"+to.PeerAddr, r.dialOptions()[0],
 				grpc.WithContextDialer(r.cluster.Network().Dialer(moverHost)),

@@ -167,7 +167,8 @@ func (d *deployment) finalize() {
 
 // adopt does what understudyctl shards adopt does. The drained groups need not respond.
 func (d *deployment) adopt(g *understudytest.Cluster, drained ...string) error {
-	m := mover.New(mover.Config{Service: d.root.Group(), Store: g.Store(), Dial: d.dial, Drained: drained})
+	m := mover.New(mover.Config{Service: d.root.Group(), Store: g.Store(), Dial: d.dial, Drained: drained,
+		UnsentCalls: mover.SendCalls})
 	defer m.Close()
 	_, err := m.Adopt(d.t.Context(), g.Group())
 	return err
