@@ -56,21 +56,6 @@ type recordWatch struct {
 	failures      map[string]error // of each seed, until the first record arrives
 }
 
-// A witness is the group of the replica that has last supplied a record; see checkSeed. All watches
-// of a client share it, because the watch of a shard that is called for the first time has none.
-type witness struct {
-	group *groupConn
-	at    time.Time // when the client last heard, asked or followed that replica
-}
-
-// recordWitness makes g the witness, unless it is down. The empty replicas of such a shard still
-// answer, and must not displace a healthy shard, which can tell a restored copy from its own.
-func (w *recordWatch) recordWitness(g *groupConn) {
-	if !g.client.IsDown() {
-		w.c.witness.Store(&witness{g, time.Now()})
-	}
-}
-
 func newRecordWatch(s *seedStore, out chan<- election.State) *recordWatch {
 	return &recordWatch{
 		seedStore: s,
@@ -117,7 +102,7 @@ func (w *recordWatch) followReplicas(ctx context.Context) (needsSeed bool) {
 
 	hasCached := false
 	hostAnswers := false
-	var answeredBy *groupConn
+	hasAnswered := false
 	for _, from := range sources {
 		if !from.IsReady { // its handshake may be in progress
 			hostAnswers = hostAnswers || from.Meter.HostAnswers()
@@ -128,11 +113,9 @@ func (w *recordWatch) followReplicas(ctx context.Context) (needsSeed bool) {
 		w.reconnectIfDead(from, answered, err)
 		w.lastReplica = from.Address
 		w.hasLastAnswered = answered
-		if answered {
-			answeredBy = from.listedBy
-		}
-		if answeredBy != nil { // the silence of one replica must not outdate another's answer
-			w.recordWitness(answeredBy)
+		hasAnswered = hasAnswered || answered
+		if hasAnswered { // the silence of one replica must not outdate another's answer
+			w.recordConfirmation()
 		}
 
 		// Wait only for a silent replica. An error may come from another deployment at its address.
@@ -301,10 +284,7 @@ func (w *recordWatch) follow(ctx context.Context, from source) (answered bool, e
 	maxSilence := func() time.Duration { return w.maxSilence(from, hasRecord.Load()) }
 	monitoring.Go(func() { abandon(awaitSilence(streaming, from.Meter, progress, maxSilence)) })
 
-	// Decide this before the dial, whose duration says nothing about the replicas.
-	last := w.c.witness.Load()
-	needsCheck := from.IsSeed && last != nil && time.Since(last.at) < seedTimeout
-
+	askedAt := time.Now()
 	guard := w.c.storeGuard()
 	known := guard.Known()
 	stream, err := w.open(streaming, from, w.c.name)
@@ -325,8 +305,8 @@ func (w *recordWatch) follow(ctx context.Context, from source) (answered bool, e
 		isHeartbeat := len(msg.GetRecord()) == 0
 		if !isHeartbeat {
 			view, err := w.decode(streaming, from, msg, !hasRecord.Load())
-			if err == nil && needsCheck && !hasRecord.Load() {
-				err = w.checkSeed(streaming, from, view, last.group)
+			if err == nil && from.IsSeed && !hasRecord.Load() {
+				err = w.checkSeed(streaming, from, view, askedAt)
 			}
 			if err != nil {
 				return false, err
@@ -351,32 +331,6 @@ func (w *recordWatch) follow(ctx context.Context, from source) (answered bool, e
 			return answered, errSuperseded
 		}
 	}
-}
-
-// checkSeed returns an error unless a seed, whose first record is view, belongs to the deployment
-// of the replica that has just answered. That replica may still serve, although it has lost the
-// store or its connection was reset. The client must not leave it for a restored copy to which the
-// seed now leads.
-//
-// The seed must show the ID of the replica's group, so it can still announce that another shard was
-// restored.
-func (w *recordWatch) checkSeed(ctx context.Context, seed source, view election.State, witness *groupConn) error {
-	isKnownGroup := view.Group.ID != 0 && view.Group.ID == w.c.acceptedRecord().Group.ID
-
-	// If nothing is left to keep, the check would only make calls fail with "the group is down"
-	// although its replacement serves.
-	areBothDown := w.c.client.IsDown() && witness.client.IsDown()
-	if isKnownGroup || areBothDown {
-		return nil
-	}
-
-	want := witness.acceptedRecord().Group.ID
-	got, err := w.readGroupID(ctx, seed, witness.name)
-	if err == nil && got != want {
-		err = fmt.Errorf("it leads to group %x, but a replica of group %x has just answered; "+
-			"correct the seed or, if that group was replaced, stop its replicas", got, want)
-	}
-	return err
 }
 
 // connectSeed dials a seed, unless it is connected, and returns the meter of that connection.
@@ -411,7 +365,7 @@ func (w *recordWatch) recordAnswer(from source, isCached bool) {
 	}
 
 	w.waitBegan = time.Now()
-	w.recordWitness(from.listedBy)
+	w.recordConfirmation()
 	if !isCached {
 		w.currentAt = w.waitBegan
 	}

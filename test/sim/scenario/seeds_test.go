@@ -3,7 +3,9 @@ package scenario
 import (
 	"context"
 	"errors"
+	"fmt"
 	"net"
+	"strings"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -195,18 +197,11 @@ func TestClientKeepsItsUnregisteredReplicasBesideARestoredCopy(t *testing.T) {
 		joiner := production.AddReplica()
 		production.Start(joiner)
 		plan.lead(production, "replica2:1")
-		resetOften := func() {
-			for range 10 {
-				time.Sleep(3 * time.Second)
-				production.Network().Reset("seeded", "replica0")
-				production.Network().Reset("seeded", "replica1")
-			}
-		}
-		resetOften()
+		resetOften(production, "replica0", "replica1")
 
 		plan.lead(staging, "replica0:1")
 		production.Kill(joiner)
-		resetOften()
+		resetOften(production, "replica0", "replica1")
 		client.want(rowsRun, "k", "add:2", "12")
 		staging.want(rowsGet, "k", "", "1")
 	})
@@ -270,11 +265,7 @@ func TestStoreOutageTakesNoShardFromARestoredCopy(t *testing.T) {
 		client.want(rowsRun, "a", "add:1", "1")
 		client.want(rowsRun, "b", "add:1", "1")
 
-		staging, _, copyOfB := newShardedDeployment(t)
-		file, err := saveSnapshot(t, b.Cluster, false)
-		mustSucceed(t, err)
-		copyOfB.restartEmpty()
-		mustSucceed(t, restoreSnapshot(t, copyOfB.Cluster, file))
+		staging, _ := copyShard(t, b)
 		plan.set(production, staging)
 
 		production.Store().SetDown(true)
@@ -302,11 +293,7 @@ func TestFirstCallOfAShardTakesNoRecordFromARestoredCopy(t *testing.T) {
 				production.want(rowsRun, "b", "add:1", "1")
 				time.Sleep(10 * time.Second)
 
-				staging, _, copyOfB := newShardedDeployment(t)
-				file, err := saveSnapshot(t, b.Cluster, false)
-				mustSucceed(t, err)
-				copyOfB.restartEmpty()
-				mustSucceed(t, restoreSnapshot(t, copyOfB.Cluster, file))
+				staging, copyOfB := copyShard(t, b)
 				copyOfB.adoptAll()
 				plan.set(production, staging)
 
@@ -343,6 +330,27 @@ func TestSeedAnnouncesARestoredShardBesideACutOffReplica(t *testing.T) {
 	})
 }
 
+// copyShard returns another deployment, whose shard b has the state of the given one and lists it
+// as its predecessor.
+func copyShard(t *testing.T, b shard) (staging *rowGroup, copyOfB shard) {
+	staging, _, copyOfB = newShardedDeployment(t)
+	file, err := saveSnapshot(t, b.Cluster, false)
+	mustSucceed(t, err)
+	copyOfB.restartEmpty()
+	mustSucceed(t, restoreSnapshot(t, copyOfB.Cluster, file))
+	return staging, copyOfB
+}
+
+// resetOften resets the connections between the client of an addressPlan and the hosts for 46 s.
+func resetOften(g *rowGroup, hosts ...string) {
+	for range 20 {
+		time.Sleep(2300 * time.Millisecond)
+		for _, host := range hosts {
+			g.Network().Reset("seeded", host)
+		}
+	}
+}
+
 // The empty replicas of shard b answer too, but only those of a show which deployment is the
 // client's own.
 func TestShardThatIsDownIsNotTakenFromAnotherDeployment(t *testing.T) {
@@ -353,22 +361,20 @@ func TestShardThatIsDownIsNotTakenFromAnotherDeployment(t *testing.T) {
 		client := production.withConn(plan.connect(t))
 		client.want(rowsRun, "a", "add:1", "1")
 		client.want(rowsRun, "b", "add:1", "1")
-
-		staging, _, copyOfB := newShardedDeployment(t)
-		file, err := saveSnapshot(t, b.Cluster, false)
-		mustSucceed(t, err)
-		copyOfB.restartEmpty()
-		mustSucceed(t, restoreSnapshot(t, copyOfB.Cluster, file))
+		staging, _ := copyShard(t, b)
 
 		restore := b.save()
 		b.restartEmpty()
 		time.Sleep(10 * time.Second)
 		plan.set(production, staging)
-		for range 20 {
-			time.Sleep(2300 * time.Millisecond)
-			for _, host := range []string{"a-replica0", "a-replica1", "b-replica0", "b-replica1"} {
-				production.Network().Reset("seeded", host)
-			}
+		production.Store().SetDown(true) // the client asks its seed only while the records are cached
+		resetOften(production, "a-replica0", "a-replica1", "b-replica0", "b-replica1")
+		production.Store().SetDown(false)
+
+		// A client that has followed the copy would report the loss of its write instead.
+		time.Sleep(time.Second)
+		if _, err := client.call(time.Second, rowsGet, "b", ""); !strings.Contains(fmt.Sprint(err), "group is down") {
+			t.Errorf("a read of b returned %v, want that its group is down", err)
 		}
 
 		plan.set(production, production)
@@ -378,5 +384,33 @@ func TestShardThatIsDownIsNotTakenFromAnotherDeployment(t *testing.T) {
 		_, _ = client.call(time.Minute, rowsGet, "b", "") // may report the loss
 		client.want(rowsRun, "b", "add:2", "12")
 		production.withConn(plan.connect(t)).want(rowsGet, "b", "", "12")
+	})
+}
+
+// The client cannot reach shard b for a while. The replicas of shard a are empty, but still supply
+// the record which shows that b serves.
+func TestShardThatIsDownKeepsAHealthyOneFromARestoredCopy(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		production, a, b := newShardedDeployment(t)
+		plan := &addressPlan{owner: production, seed: production, seedAddr: "a-replica0:1"}
+		client := production.withConn(plan.connect(t))
+		client.want(rowsRun, "a", "add:1", "1")
+		client.want(rowsRun, "b", "add:1", "1")
+		staging, _ := copyShard(t, b)
+
+		a.restartEmpty()
+		time.Sleep(10 * time.Second)
+		partition(production.Cluster, "seeded", "b-replica0")
+		partition(production.Cluster, "seeded", "b-replica1")
+		time.Sleep(30 * time.Second)
+		plan.set(production, staging)
+		production.Store().SetDown(true)
+		resetOften(production, "a-replica0", "a-replica1")
+		production.Store().SetDown(false)
+
+		healLink(production.Cluster, "seeded", "b-replica0")
+		healLink(production.Cluster, "seeded", "b-replica1")
+		client.want(rowsRun, "b", "add:2", "12")
 	})
 }
