@@ -43,19 +43,19 @@ func errOtherDeployment(got uint64, live *groupConn) error {
 		"group was replaced, stop its replicas", got, live.acceptedRecord().Group.ID)
 }
 
-// isLive reports whether a replica has confirmed the group's record within seedTimeout before the
-// given time, and the group is not down. The empty replicas of a group that is down answer until
-// they replace it, so calls would otherwise fail although the replacement serves.
+// isLive reports whether the group was confirmed within seedTimeout before the given time, and is
+// not down. The empty replicas of a group that is down answer until they replace it, so calls would
+// otherwise fail although the replacement serves.
 func (c *groupConn) isLive(at time.Time) bool {
 	confirmedAt := c.seeds.confirmedAt.Load()
 	return confirmedAt != nil && at.Sub(*confirmedAt) < seedTimeout && !c.client.IsDown()
 }
 
-// recordConfirmation records that a replica has supplied the group's record. A record without a
-// group has only the shard map, which shows nothing that could serve.
-func (s *seedStore) recordConfirmation() {
-	if s.latestView().Group.ID != 0 {
-		s.confirmedAt.Store(new(time.Now()))
+// confirm records that one of the group's replicas has answered, or that any replica has supplied
+// its record. A record without a group has only the shard map, so there is nothing to keep.
+func (c *groupConn) confirm() {
+	if c.seeds.latestView().Group.ID != 0 {
+		c.seeds.confirmedAt.Store(new(time.Now()))
 	}
 }
 

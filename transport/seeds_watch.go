@@ -102,7 +102,7 @@ func (w *recordWatch) followReplicas(ctx context.Context) (needsSeed bool) {
 
 	hasCached := false
 	hostAnswers := false
-	hasAnswered := false
+	var answeredBy *groupConn
 	for _, from := range sources {
 		if !from.IsReady { // its handshake may be in progress
 			hostAnswers = hostAnswers || from.Meter.HostAnswers()
@@ -113,9 +113,12 @@ func (w *recordWatch) followReplicas(ctx context.Context) (needsSeed bool) {
 		w.reconnectIfDead(from, answered, err)
 		w.lastReplica = from.Address
 		w.hasLastAnswered = answered
-		hasAnswered = hasAnswered || answered
-		if hasAnswered { // the silence of one replica must not outdate another's answer
-			w.recordConfirmation()
+		if answered {
+			answeredBy = from.listedBy
+		}
+		if answeredBy != nil { // the silence of one replica must not outdate another's answer
+			w.c.confirm()
+			answeredBy.confirm() // its own watch may be waiting for a slow seed
 		}
 
 		// Wait only for a silent replica. An error may come from another deployment at its address.
@@ -365,7 +368,7 @@ func (w *recordWatch) recordAnswer(from source, isCached bool) {
 	}
 
 	w.waitBegan = time.Now()
-	w.recordConfirmation()
+	w.c.confirm()
 	if !isCached {
 		w.currentAt = w.waitBegan
 	}

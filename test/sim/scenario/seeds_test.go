@@ -70,10 +70,13 @@ func (p *addressPlan) dial(ctx context.Context, addr string) (net.Conn, error) {
 	return to.Network().Dialer("seeded")(ctx, addr)
 }
 
-func (p *addressPlan) connect(t *testing.T) *grpc.ClientConn {
+func (p *addressPlan) connect(t *testing.T) *grpc.ClientConn { return dialSeeded(t, p.dial) }
+
+// dialSeeded returns a client whose only seed is stableName.
+func dialSeeded(t *testing.T, dial func(context.Context, string) (net.Conn, error)) *grpc.ClientConn {
 	options := interceptor.DialOptions(transport.WithSeeds(stableName), transport.WithClock(clock.Monotonic()),
 		transport.WithLogger(verbose))
-	conn, err := grpc.NewClient("replicated:///test", append(options, grpc.WithContextDialer(p.dial),
+	conn, err := grpc.NewClient("replicated:///test", append(options, grpc.WithContextDialer(dial),
 		grpc.WithTransportCredentials(insecure.NewCredentials()))...)
 	mustSucceed(t, err)
 	t.Cleanup(func() { _ = conn.Close() })
