@@ -123,8 +123,8 @@ func (r *loadReport) describe() string {
 	// After DataLoss no request is known to be executed, so a --skip list could omit lost ones.
 	if r.hasDataLoss {
 		return strings.Join(append(lines, fmt.Sprintf("May have been executed: requests %v. The group may have lost "+
-			"any of them. Check its data, and repeat the command with the same input and with only those that it "+
-			"has in --skip.", union(r.skipped, r.executed, r.unknown))), "\n")
+			"any of them. Check its data, and repeat the command with the same input. In --skip, name those "+
+			"that it has, and those that you want to omit.", union(r.skipped, r.executed, r.unknown))), "\n")
 	}
 
 	lines = append(lines, r.describeExecuted())
