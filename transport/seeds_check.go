@@ -48,15 +48,17 @@ func errOtherDeployment(got uint64, live *groupConn) error {
 // otherwise fail although the replacement serves.
 func (c *groupConn) isLive(at time.Time) bool {
 	confirmedAt := c.seeds.confirmedAt.Load()
-	return confirmedAt != nil && at.Sub(*confirmedAt) < seedTimeout && !c.client.IsDown()
+	isRecent := confirmedAt != nil && at.Sub(*confirmedAt) < seedTimeout
+	exists := c.acceptedRecord().Group.ID != 0 // the service's record may have only the shard map
+	return isRecent && exists && !c.client.IsDown()
 }
 
-// confirm records that one of the group's replicas has answered, or that any replica has supplied
-// its record. A record without a group has only the shard map, so there is nothing to keep.
-func (c *groupConn) confirm() {
-	if c.seeds.latestView().Group.ID != 0 {
-		c.seeds.confirmedAt.Store(new(time.Now()))
-	}
+// confirm records that a replica of answeredBy has supplied the record. That confirms both groups:
+// the watch of answeredBy may be waiting for a slow seed, and cannot confirm it meanwhile.
+func (s *seedStore) confirm(answeredBy *groupConn) {
+	now := time.Now()
+	s.confirmedAt.Store(&now)
+	answeredBy.seeds.confirmedAt.Store(&now)
 }
 
 // hasGroupID reports whether the client knows the group by the given ID.

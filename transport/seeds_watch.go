@@ -117,8 +117,7 @@ func (w *recordWatch) followReplicas(ctx context.Context) (needsSeed bool) {
 			answeredBy = from.listedBy
 		}
 		if answeredBy != nil { // the silence of one replica must not outdate another's answer
-			w.c.confirm()
-			answeredBy.confirm() // its own watch may be waiting for a slow seed
+			w.confirm(answeredBy)
 		}
 
 		// Wait only for a silent replica. An error may come from another deployment at its address.
@@ -368,7 +367,7 @@ func (w *recordWatch) recordAnswer(from source, isCached bool) {
 	}
 
 	w.waitBegan = time.Now()
-	w.c.confirm()
+	w.confirm(from.listedBy)
 	if !isCached {
 		w.currentAt = w.waitBegan
 	}
