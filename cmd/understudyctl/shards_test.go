@@ -81,10 +81,17 @@ func TestAdoptNeedsAChoiceForUnsentCalls(t *testing.T) {
 	e.want(exitDegraded, "no group serves slots", "shards list depot")
 	e.want(exitOK, "stay dead letters", "shards adopt depot depot --yes --unsent-calls hold")
 	e.want(exitOK, "Notify", "dead-letters list depot")
+	wantSent := func() {
+		t.Helper()
+		code, out, _ := ctl(e.args("dead-letters list depot")...)
+		if code != exitOK || strings.Contains(out, "Notify") {
+			t.Errorf("the list has the exit code %d, or the call is still a dead letter:\n%s", code, out)
+		}
+	}
+	e.want(exitOK, "", "dead-letters retry depot --all")
+	wantSent()
 
 	restore()
 	e.want(exitOK, "will be sent", "shards adopt depot depot --yes --unsent-calls send")
-	if _, out, _ := ctl(e.args("dead-letters list depot")...); strings.Contains(out, "Notify") {
-		t.Errorf("the call is still a dead letter:\n%s", out)
-	}
+	wantSent()
 }
