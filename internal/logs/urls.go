@@ -20,14 +20,19 @@ var (
 //
 // It works on the text, because an error that was formatted with %v no longer wraps its url.Error.
 func ShortenURLs(text string) string {
-	text = quotedURL.ReplaceAllStringFunc(text, func(match string) string {
+	return bareURL.ReplaceAllStringFunc(ShortenRequestURLs(text), shortenURL)
+}
+
+// ShortenRequestURLs is like ShortenURLs, but only for the URL that a url.Error quotes. It keeps a
+// link that the author of the text has meant for its reader.
+func ShortenRequestURLs(text string) string {
+	return quotedURL.ReplaceAllStringFunc(text, func(match string) string {
 		operation, quoted, _ := strings.Cut(match, " ")
 		if !strings.ContainsAny(quoted, "/?") { // no URL, as in: parse "12x"
 			return match
 		}
 		return operation + ` "` + shortenURL(quoted[1:len(quoted)-1]) + `"`
 	})
-	return bareURL.ReplaceAllStringFunc(text, shortenURL)
 }
 
 // shortenURL marks what it omits with three dots. It omits all of a URL that has no valid host.

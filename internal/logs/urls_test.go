@@ -26,6 +26,15 @@ func TestShortenURLsKeepsTheHostAndTheCause(t *testing.T) {
 	}
 }
 
+func TestShortenRequestURLsKeepsALinkForTheReader(t *testing.T) {
+	t.Parallel()
+	const link = "; see https://help.example/quotes?page=2"
+	const want = `Get "https://rates.example/...": EOF` + link
+	if got := ShortenRequestURLs(`Get "https://rates.example/?key=token": EOF` + link); got != want {
+		t.Errorf("got %q, want %q", got, want)
+	}
+}
+
 func TestShortenURLsRemovesATokenFromAnyFormOfAnError(t *testing.T) {
 	t.Parallel()
 	const token = "s3cr3t"

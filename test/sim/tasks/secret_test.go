@@ -15,16 +15,20 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/status"
 
 	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/interceptor"
 	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/journal/archive"
 	"github.com/understudy-rpc/understudy/journal/archive/mirror"
 	"github.com/understudy-rpc/understudy/journal/disk"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/understudytest"
+	"github.com/understudy-rpc/understudy/understudytest/simnet"
 )
 
 const (
@@ -213,6 +217,62 @@ func TestTokenInAFailedURLIsNeitherStoredNorShown(t *testing.T) {
 		}
 		if strings.Contains(statuses, token) || !strings.Contains(statuses, "timer failed") {
 			t.Errorf("the statuses have the token, or lack the failure: %s", statuses)
+		}
+	})
+}
+
+// dialExternal starts an ordinary gRPC server for s, and returns a handler's connection to it.
+func dialExternal(t *testing.T, s *service) *grpc.ClientConn {
+	network := simnet.New()
+	listener, err := network.Listen("rates")
+	if err != nil {
+		t.Fatal(err)
+	}
+	server := grpc.NewServer()
+	server.RegisterService(&serviceDesc, s)
+	go func() { _ = server.Serve(listener) }() // it ends with Stop
+	t.Cleanup(server.Stop)
+
+	conn, err := grpc.NewClient("passthrough:///"+listener.Addr().String(), append(interceptor.ExternalDialOptions(),
+		grpc.WithContextDialer(network.Dialer("replica")), grpc.WithTransportCredentials(insecure.NewCredentials()))...)
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = conn.Close() }) // the test is over
+	return conn
+}
+
+// These errors do not pass through SideEffect. Only the primary has them, so it must log them.
+func TestLoggedErrorLacksTheURLOfAFailedRequest(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
+		journals := t.TempDir()
+		store, err := archive.OpenDir(t.TempDir())
+		if err != nil {
+			t.Fatal(err)
+		}
+		g := startArchived(t, journals, store, nil)
+		rates := dialExternal(t, g.service)
+
+		const link = "see https://help.example/quotes"
+		for _, way := range []string{"plain", "wrapped", "formatted", "status"} {
+			fail := func(ctx context.Context) (string, error) {
+				return "", fmt.Errorf("%w; %s", failures[way](ctx), link)
+			}
+			external := g.request("ann", fail)
+			callExternal := func(ctx context.Context) (string, error) {
+				return "", rates.Invoke(ctx, keyed, external, new(text))
+			}
+
+			for method, h := range map[string]handler{primaryOnly: fail, keyed: callExternal} {
+				_, err := g.call(method, "ann", h)
+				if got := fmt.Sprint(err); !strings.Contains(got, "hooks.example/...") || !strings.Contains(got, link) {
+					t.Errorf("%s, %s: the error %q lacks the host or the link", method, way, got)
+				}
+			}
+		}
+
+		if stored := readAll(t, journals); strings.Contains(stored, token) || !strings.Contains(stored, link) {
+			t.Error("the journals have the token, or lack the errors")
 		}
 	})
 }

@@ -311,6 +311,7 @@ func resultToProto(res turn.EffectResult) *pb.EffectResult {
 		var reply replies.Reply
 		reply.SetError(res.Err)
 		reply.Sanitize("")
+		reply.ShortenRequestURLs()
 		p.Message = nil
 		p.Status, _ = Marshal(reply.Status) // validated by Sanitize
 	}

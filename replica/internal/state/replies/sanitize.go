@@ -12,6 +12,7 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/anypb"
 
+	"github.com/understudy-rpc/understudy/internal/logs"
 	"github.com/understudy-rpc/understudy/internal/wire"
 )
 
@@ -38,6 +39,14 @@ func (r *Reply) Sanitize(method string) {
 
 	if size := r.Size() - replyOverhead; size > wire.MaxMessage {
 		*r = Reply{OrderNum: r.OrderNum, Status: TooLarge(method, size, wire.MaxMessage).Proto()}
+	}
+}
+
+// ShortenRequestURLs removes the secret parts of a failed request's URL from the error of r. The
+// primary calls it for a reply that it is about to log, because every journal keeps that text.
+func (r *Reply) ShortenRequestURLs() {
+	if r.Status != nil {
+		r.Status.Message = logs.ShortenRequestURLs(r.Status.GetMessage())
 	}
 }
 
