@@ -53,20 +53,23 @@ func (p *Plan) isolatesOnlyBackups() bool {
 	return isolates && !slices.ContainsFunc(p.Faults, Fault.affectsPrimary)
 }
 
-// newEarlierCluster creates a group with the first protocol, and upgrades its replicas.
+// newEarlierCluster creates a group with the first protocol, and upgrades its replicas through each
+// later one.
 func (r *run) newEarlierCluster(t testing.TB, n int, opts []understudytest.Option) *understudytest.Cluster {
 	newest := wire.Protocol
 	defer func() { wire.Protocol = newest }() // also if the start fails
 
 	wire.Protocol = format.FirstProtocol
 	r.cluster = understudytest.New(t, n, r.register, opts...)
-	wire.Protocol = newest
 
-	for i := range n {
-		r.cluster.Stop(i)
-		r.disks[i].Crash()
-		r.cluster.Start(i)
-		r.cluster.AwaitInSync(n)
+	for wire.Protocol < newest {
+		wire.Protocol++
+		for i := range n {
+			r.cluster.Stop(i)
+			r.disks[i].Crash()
+			r.cluster.Start(i)
+			r.cluster.AwaitInSync(n)
+		}
 	}
 	return r.cluster
 }

@@ -165,6 +165,19 @@ func (d *deployment) finalize() {
 	}
 }
 
+// upgrade deploys and activates each protocol up to the given one, because a running group cannot
+// skip any.
+func (d *deployment) upgrade(protocol uint32) {
+	d.t.Helper()
+	for wire.Protocol < protocol {
+		useBuild(d.t, wire.Protocol+1)
+		for _, g := range d.groups {
+			d.must(g.Deploy(d.release()))
+		}
+		d.finalize()
+	}
+}
+
 // adopt does what understudyctl shards adopt does. The drained groups need not respond.
 func (d *deployment) adopt(g *understudytest.Cluster, drained ...string) error {
 	m := mover.New(mover.Config{Service: d.root.Group(), Store: g.Store(), Dial: d.dial, Drained: drained,

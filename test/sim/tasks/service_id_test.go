@@ -209,11 +209,7 @@ func runHistory(t *testing.T, seed uint64, isOld bool) {
 	for step := range length {
 		if isOld && step == upgradeAt {
 			t.Log("upgrade")
-			useBuild(t, newest)
-			for _, g := range h.groups {
-				h.must(g.Deploy(h.release()))
-			}
-			h.finalize()
+			h.upgrade(newest)
 		}
 
 		event := events[h.rand.IntN(len(events))]
@@ -232,9 +228,7 @@ func TestAddedShardKeepsTheKeysOfADrainedGroup(t *testing.T) {
 			useBuild(t, protocol)
 			d := deploy(t)
 			d.payAll(true)
-			useBuild(t, newest)
-			d.must(d.root.Deploy(d.release()))
-			d.finalize()
+			d.upgrade(newest)
 
 			added := d.addShard("added")
 			d.root.InitShards()

@@ -17,6 +17,7 @@ import (
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/internal/format"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/understudytest"
@@ -115,7 +116,7 @@ func runTTLHistory(t *testing.T, seed uint64) {
 	}
 	h.shards = []*understudytest.Cluster{h.Cluster}
 	h.deployed = h.release()
-	events := []func(){h.failOver, h.failOver, h.handOver, h.hold, h.migrate, func() { h.activate(newest) }}
+	events := []func(){h.failOver, h.failOver, h.handOver, h.hold, h.migrate, h.activate}
 	if seed%2 == 1 {
 		h.InitShards()
 		h.shards = append(h.shards, h.AddShard("second", 3))
@@ -339,8 +340,9 @@ func (h *ttlHistory) migrate() {
 	}
 }
 
-// activate deploys a build with a new protocol, and does what understudyctl finalize-upgrade does.
-func (h *ttlHistory) activate(protocol uint32) {
+// activate deploys the build that shortens TTLs, and does what understudyctl finalize-upgrade does.
+func (h *ttlHistory) activate() {
+	const protocol = format.ShortTTLProtocol
 	wire.Protocol = protocol
 	h.must(h.Deploy(h.deployed))
 	h.allowGrace()

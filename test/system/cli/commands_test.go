@@ -6,6 +6,7 @@ import (
 	"bytes"
 	"context"
 	"encoding/json"
+	"fmt"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -141,8 +142,8 @@ a`+ready+`b`+ready+`c`+ready, "status", "test")
 	wantOutput(t, exitFailed, `want 1 to 3 while 3 replicas are in-sync`, "set-min-in-sync", "test", "4")
 	wantOutput(t, exitOK, `in-sync replicas is 1\n$`, "set-min-in-sync", "test", "1")
 	waitForOutput(t, `"MinInSync": 1`, "status", "test", "--output", "json")
-	wantOutput(t, exitOK, `^the group's protocol is 3, the newest that its replicas support\n$`, "finalize-upgrade",
-		"test")
+	isNewest := fmt.Sprintf(`^the group's protocol is %d, the newest that its replicas support\n$`, wire.Protocol)
+	wantOutput(t, exitOK, isNewest, "finalize-upgrade", "test")
 	env.call(1)
 	waitForOutput(t, `level Direct.*a +backup +yes +yes`, "status", "test")
 	waitForOutput(t, `^a is the primary in epoch \d+\n$`, "handover", "test", "a")
