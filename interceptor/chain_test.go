@@ -35,7 +35,8 @@ func newHeaderCluster(t *testing.T, opts ...grpc.ServerOption) *understudytest.C
 	return understudytest.New(t, 1, func(s grpc.ServiceRegistrar) replica.Snapshotter {
 		testpb.RegisterTestServiceServer(s, headerService{})
 		return new(visits)
-	}, understudytest.ServerOptions(opts...), understudytest.ReplicaOptions(pingStreams))
+	}, understudytest.ServerOptions(opts...),
+		understudytest.ReplicaOptions(pingStreams, replica.WithoutContextValues()))
 }
 
 // checkCalls makes a unary and a streaming call. Each must fail with the given text, or succeed if

@@ -22,7 +22,8 @@ func ExampleUnaryServerInterceptor() {
 	store := memory.NewStore()
 	service := &visits{}
 	r, err := replica.New(ctx, "etcd:///visits", replica.State(service), pingStreams,
-		replica.WithStore(store.Client("visits")))
+		replica.WithStore(store.Client("visits")),
+		replica.WithoutContextValues()) // logCall adds no value that a handler needs
 	if err != nil {
 		log.Fatal(err)
 	}

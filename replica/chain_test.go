@@ -312,7 +312,7 @@ func TestServerOptionsWorkInAnyPosition(t *testing.T) {
 				var states []*ping
 				for n := range 3 {
 					p := &ping{}
-					r, lis := l.newReplica(fmt.Sprint("replica", n), p)
+					r, lis := l.newReplica(fmt.Sprint("replica", n), p, replica.WithoutContextValues())
 					base := interceptor.ServerOptions(r)
 					options := [][]grpc.ServerOption{append(base, guard...),
 						append(append([]grpc.ServerOption(nil), guard...),

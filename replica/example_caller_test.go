@@ -62,7 +62,7 @@ func ExampleWithIncomingMetadata() {
 	}
 	r, err := replica.New(ctx, "etcd:///diary", replica.Stateless(), pingStreams,
 		replica.WithStore(etcd.Client("diary")),
-		replica.WithIncomingMetadata("x-user"))
+		replica.WithIncomingMetadata("x-user"), replica.WithoutContextValues())
 	if err != nil {
 		fmt.Println(err)
 		return

@@ -37,7 +37,7 @@ func ExampleWithStockClients() {
 	principal := func(ctx context.Context) string {
 		return metadata.ValueFromIncomingContext(ctx, "x-user")[0] // checked by verifyUser
 	}
-	r, err := replica.New(ctx, "etcd:///shop", replica.Stateless(), pingStreams,
+	r, err := replica.New(ctx, "etcd:///shop", replica.Stateless(), pingStreams, replica.WithoutContextValues(),
 		replica.WithStore(memory.NewStore()), replica.WithStockClients(), replica.WithPrincipal(principal))
 	if err != nil {
 		fmt.Println(err)

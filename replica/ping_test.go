@@ -26,6 +26,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/clock"
 	"github.com/understudy-rpc/understudy/internal/replay"
 	"github.com/understudy-rpc/understudy/internal/testutil/fakeload"
+	"github.com/understudy-rpc/understudy/internal/testutil/kitdefault"
 	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/replica"
@@ -34,7 +35,10 @@ import (
 	"github.com/understudy-rpc/understudy/understudytest/simnet"
 )
 
-func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
+func TestMain(m *testing.M) {
+	kitdefault.WithoutContextValues = true
+	goleak.VerifyTestMain(m)
+}
 
 // ping extends go-grpc-middleware's test service with a history of the executed calls.
 type ping struct {

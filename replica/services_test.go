@@ -269,7 +269,7 @@ func TestServerWithoutInterceptorsRejectsCalls(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				l := newServerEnv(t)
 				p := &ping{}
-				r, lis := l.newReplica("replica0", p)
+				r, lis := l.newReplica("replica0", p, replica.WithoutContextValues())
 				_ = grpc.NewServer(interceptor.ServerOptions(r)...)
 				s := grpc.NewServer(options...)
 				testpb.RegisterTestServiceServer(testservice.UnaryOnly(r.Registrar(s)), p)

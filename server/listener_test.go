@@ -36,7 +36,7 @@ func mainOpeningFiles() {
 		}
 		return next(ctx, req)
 	}
-	server.Main("counter", replica.Tables(totals), register,
+	server.Main("counter", replica.Tables(totals), register, server.WithReplicaOptions(replica.WithoutContextValues()),
 		server.WithServerOptions(grpc.ChainUnaryInterceptor(openFiles)))
 }
 

@@ -155,6 +155,7 @@ func TestOneConfigurationServesFromCreationToRestart(t *testing.T) {
 				intercepted.Add(1)
 				return next(ctx, req)
 			})),
+		server.WithReplicaOptions(replica.WithoutContextValues()),
 		server.WithReplicaOptions(replica.WithFailoverHook(func(f replica.Failover) { tookOver <- f.To })),
 		server.WithStartHook(func(r *replica.Replica, _ *grpc.Server) { waiting.Store(r) }),
 	}

@@ -31,6 +31,7 @@ func TestRepeatedOptionsAddUp(t *testing.T) {
 			}
 			return []understudytest.Option{
 				understudytest.ServerOptions(grpc.ChainUnaryInterceptor(intercept)),
+				understudytest.ReplicaOptions(replica.WithoutContextValues()),
 				understudytest.ReplicaOptions(replica.WithCompatibleVersions("0", n), replica.WithHealthServer(h)),
 				understudytest.EachReplica(func(string) []replica.Option {
 					used.Store("EachReplica "+n, true)

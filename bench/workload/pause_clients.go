@@ -31,6 +31,7 @@ func LogReplica(args []string, out, _ io.Writer) error {
 	os.Args = append([]string{os.Args[0]}, args...)
 	agent := new(stock.Agent)
 	server.Main("log", stock.Tables(), stock.Register, server.WithServerOptions(agent.ServerOptions()...),
+		server.WithReplicaOptions(replica.WithoutContextValues()),
 		server.WithStartHook(func(r *replica.Replica, _ *grpc.Server) { agent.Start(r, out) }))
 	return nil
 }

@@ -27,7 +27,8 @@ func start(t *testing.T) *understudytest.Cluster {
 		understudytest.Tables(Tables...),
 		understudytest.ReplicaOptions(MethodOptions...),
 		understudytest.ReplicaOptions(replica.WithStockClients(), replica.WithPrincipal(replica.Anonymous)),
-		understudytest.ServerOptions(grpc.ChainUnaryInterceptor(UseRequestID)))
+		understudytest.ServerOptions(grpc.ChainUnaryInterceptor(UseRequestID)),
+		understudytest.ReplicaOptions(replica.WithoutContextValues()))
 }
 
 // dial connects a stock client to a backup.

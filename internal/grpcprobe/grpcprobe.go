@@ -94,7 +94,8 @@ func interceptor[T any](p *Prober, s *grpc.Server, name string) (none T) {
 	if v := field(s, "opts."+name); v.IsValid() && v.Type() == reflect.TypeFor[T]() {
 		return v.Interface().(T)
 	}
-	p.warn("Server.opts."+name, "stock clients' reads fail if they need context values")
+	p.warn("Server.opts."+name, "stock clients' reads fail if they need context values, "+
+		"and Serve accepts interceptors whose values a writing handler lacks")
 	return none
 }
 

@@ -21,7 +21,8 @@ import (
 //     not checked against a limit that is unknown.
 //   - The server's forced codec: Serve does not reject an unsuitable codec, so calls fail later.
 //   - The server's interceptor chains, or the origin of a context's values: at a backup, stock
-//     clients' reads fail with FailedPrecondition if they need context values.
+//     clients' reads fail with FailedPrecondition if they need context values. Without the chains,
+//     Serve also accepts interceptors whose values a writing handler lacks.
 //   - The stream interceptor chain, which it replaces: a library client's stream fails with
 //     FailedPrecondition if an interceptor before Understudy's wraps it.
 //   - The type of gRPC's own server stream: every stream looks wrapped, so streams may fail with

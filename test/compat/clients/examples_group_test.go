@@ -262,7 +262,7 @@ func runLogReplica(args []string) error {
 	replicaOptions := []replica.Option{
 		replica.WithName(*name), replica.WithJournal(j), replica.WithHealthServer(readiness),
 		replica.WithPeerListener(peers, creds, creds), replica.WithPeerDialer(netfault.Via(*router)),
-		replica.WithStockClients(), replica.WithPrincipal(replica.Anonymous),
+		replica.WithStockClients(), replica.WithPrincipal(replica.Anonymous), replica.WithoutContextValues(),
 	}
 	serverOptions := []grpc.ServerOption{grpc.Creds(creds)}
 	if auth := tokenAuth(*token); auth != "" {

@@ -125,7 +125,7 @@ func runReplica(target, tlsDir, name, addr, peerAddr, monitoringAddr string) err
 	state := new(service)
 	r, err := replica.New(ctx, target, replica.State(state), replica.WithName(name),
 		replica.WithPeerListener(peers, clientCreds, serverCreds), replica.WithMinInSync(2),
-		replica.WithStockClients(), replica.WithPrincipal(replica.Anonymous))
+		replica.WithStockClients(), replica.WithPrincipal(replica.Anonymous), replica.WithoutContextValues())
 	if err != nil {
 		return err
 	}

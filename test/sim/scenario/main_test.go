@@ -7,6 +7,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/internal/testutil/fakeload"
 	"github.com/understudy-rpc/understudy/internal/testutil/hang"
+	"github.com/understudy-rpc/understudy/internal/testutil/kitdefault"
 	"github.com/understudy-rpc/understudy/understudytest"
 )
 
@@ -14,6 +15,7 @@ import (
 // a mode.
 func TestMain(m *testing.M) {
 	fakeload.Default = fakeload.Selected
+	kitdefault.WithoutContextValues = true
 	os.Exit(hang.Run(m))
 }
 

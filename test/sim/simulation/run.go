@@ -449,7 +449,8 @@ func (r *run) start(t testing.TB, log io.Writer) {
 	if p.hasRaces() {
 		interceptors = append(interceptors, authenticateToken)
 	}
-	opts = append(opts, understudytest.ServerOptions(grpc.ChainUnaryInterceptor(interceptors...)))
+	opts = append(opts, understudytest.ServerOptions(grpc.ChainUnaryInterceptor(interceptors...)),
+		understudytest.ReplicaOptions(replica.WithoutContextValues()))
 	r.startGroup(r, func(n int) *understudytest.Cluster { return r.newCluster(t, n, opts) })
 	if p.Replace {
 		r.replaceGroup()

@@ -18,13 +18,17 @@ import (
 
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/internal/testutil/hang"
+	"github.com/understudy-rpc/understudy/internal/testutil/kitdefault"
 	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/understudytest"
 	"github.com/understudy-rpc/understudy/understudytest/simnet"
 )
 
-func TestMain(m *testing.M) { os.Exit(hang.Run(m)) }
+func TestMain(m *testing.M) {
+	kitdefault.WithoutContextValues = true
+	os.Exit(hang.Run(m))
+}
 
 type (
 	name  = wrapperspb.StringValue

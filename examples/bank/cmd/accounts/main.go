@@ -31,5 +31,6 @@ func main() {
 		server.WithCallees(ledger),
 		server.WithReplicaOptions(bank.AccountKeys...),
 		server.WithServerOptions(grpc.ChainUnaryInterceptor(bank.Authorize)),
+		server.WithReplicaOptions(replica.WithoutContextValues()), // Authorize only rejects calls
 		server.WithArchive(s3.Open), server.WithMirror(postgres.Open))
 }

@@ -17,5 +17,6 @@ func main() {
 	server.Main("ledger", replica.Tables(ledger.Tables()...), ledger.Register,
 		server.WithCallees(accounts),
 		server.WithServerOptions(grpc.ChainUnaryInterceptor(bank.Authorize)),
+		server.WithReplicaOptions(replica.WithoutContextValues()), // Authorize only rejects calls
 		server.WithArchive(s3.Open), server.WithMirror(postgres.Open))
 }

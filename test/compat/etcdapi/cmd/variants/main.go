@@ -42,7 +42,8 @@ func main() {
 	switch variant {
 	case "plain":
 	case "auth":
-		opts = append(opts, server.WithServerOptions(grpc.ChainUnaryInterceptor(authenticate)))
+		opts = append(opts, server.WithServerOptions(grpc.ChainUnaryInterceptor(authenticate)),
+			server.WithReplicaOptions(replica.WithoutContextValues()))
 	case "keyed":
 		tables = append(tables, tasks)
 		register = registerWithTasks
