@@ -12,17 +12,19 @@ import (
 )
 
 func TestAnalyzer(t *testing.T) {
-	archive, err := txtar.ParseFile("testdata/shop.txtar")
-	if err != nil {
-		t.Fatal(err)
-	}
-	files, err := txtar.FS(archive)
-	if err != nil {
-		t.Fatal(err)
-	}
 	dir := t.TempDir()
-	if err := os.CopyFS(dir, files); err != nil {
-		t.Fatal(err)
+	for _, name := range []string{"shop", "ordinary", "context"} {
+		archive, err := txtar.ParseFile("testdata/" + name + ".txtar")
+		if err != nil {
+			t.Fatal(err)
+		}
+		files, err := txtar.FS(archive)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if err := os.CopyFS(dir, files); err != nil {
+			t.Fatal(err)
+		}
 	}
 
 	// Since Go 1.27, the stand-in would make the import of uuid ambiguous.
@@ -32,5 +34,5 @@ func TestAnalyzer(t *testing.T) {
 		}
 	}
 
-	analysistest.Run(t, dir, Analyzer, "shop")
+	analysistest.Run(t, dir, Analyzer, "shop", "shop/desk", "shop/cmd/...")
 }

@@ -80,5 +80,5 @@ func (s *keySearch) checkStart(position string, path []string) {
 		return
 	}
 	what := "after understudy.Rand at " + s.randAt + ", Task.Start"
-	s.found = append(s.found, finding{hazard: hazard{randomKey, what, position}, path: path})
+	s.found = append(s.found, finding{hazard: hazard{Kind: randomKey, What: what, Position: position}, path: path})
 }

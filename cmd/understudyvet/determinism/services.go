@@ -5,7 +5,6 @@ import (
 	"go/constant"
 	"go/types"
 	"regexp"
-	"slices"
 	"strings"
 
 	"golang.org/x/tools/go/analysis"
@@ -20,9 +19,6 @@ type service struct {
 	Name           string
 	Unary, Streams []string
 }
-
-// handler is a method, and the node that implements it.
-type handler struct{ method, function string }
 
 // addServices records the services and proto options in a package's generated code.
 func (p *program) addServices(pass *analysis.Pass) {
@@ -93,7 +89,13 @@ func (p *program) addOptions(encoded []byte) {
 			p.Exempt[name] = true
 		}
 		for _, m := range s.GetMethod() {
-			switch full, o := "/"+name+"/"+m.GetName(), m.GetOptions(); {
+			full := "/" + name + "/" + m.GetName()
+			if key := optionValue(m.GetOptions(), keyField); key != nil && m.GetClientStreaming() {
+				text, _ := protowire.ConsumeString(key)
+				p.Keys[full] = text
+			}
+
+			switch o := m.GetOptions(); {
 			case isSet(o, primaryOnlyField):
 				p.Exempt[full] = true
 			case isSet(o, orderedField):
@@ -107,59 +109,27 @@ func (p *program) addOptions(encoded []byte) {
 
 // The numbers of the options in package understudy.v1.
 const (
+	keyField         = 51871
 	primaryOnlyField = 51873 // also of all_primary_only
 	orderedField     = 51874
 )
 
 // isSet reports whether a boolean option is true.
 func isSet(options proto.Message, field protowire.Number) bool {
+	value := optionValue(options, field)
+	return len(value) > 0 && value[0] != 0
+}
+
+// optionValue returns the encoding of an option after its tag, or nil if it is absent.
+func optionValue(options proto.Message, field protowire.Number) []byte {
 	for b := options.ProtoReflect().GetUnknown(); len(b) > 0; {
 		number, _, size := protowire.ConsumeField(b) // Unmarshal has validated b
 		if number == field {
-			return b[size-1] != 0
+			return b[protowire.SizeTag(number):size]
 		}
 		b = b[size:]
 	}
-	return false
-}
-
-// addDeclarations records the options that a package declares with constant names in Go.
-func (p *program) addDeclarations(pass *analysis.Pass) {
-	for _, file := range pass.Files {
-		if isTest(pass, file) {
-			continue
-		}
-		for n := range ast.Preorder(file) {
-			switch calleeName(pass, n) {
-			case replicaPackage + ".WithReadOnly":
-				for _, arg := range n.(*ast.CallExpr).Args {
-					p.ReadOnly[p.declaredName(pass, arg)] = true
-				}
-			case replicaPackage + ".WithOrdered":
-				for _, arg := range n.(*ast.CallExpr).Args {
-					p.Ordered[p.declaredName(pass, arg)] = true
-				}
-			case replicaPackage + ".WithPrimaryOnly":
-				for _, arg := range n.(*ast.CallExpr).Args {
-					p.Exempt[p.declaredName(pass, arg)] = true
-				}
-			case replicaPackage + ".WithUnreplicated":
-				for _, arg := range n.(*ast.CallExpr).Args {
-					p.Exempt["/"+p.declaredName(pass, arg)+"/"] = true
-				}
-			}
-		}
-	}
-}
-
-// declaredName evaluates a constant, or the ServiceName field of a service's descriptor.
-func (p *program) declaredName(pass *analysis.Pass, e ast.Expr) string {
-	if field, ok := e.(*ast.SelectorExpr); ok && field.Sel.Name == "ServiceName" {
-		if s, ok := p.Services[nameOf(objectOf(pass, field.X))]; ok {
-			return s.Name
-		}
-	}
-	return string(constantBytes(pass, e))
+	return nil
 }
 
 // registeredService returns the service that a call registers, and the registrar.
@@ -177,34 +147,3 @@ func (p *program) registeredService(pass *analysis.Pass, call *ast.CallExpr) (s 
 // infrastructure matches the services that are unreplicated by default.
 var infrastructure = regexp.MustCompile(
 	`^(grpc\.(health|reflection|channelz)|envoy\.service\.status|xds\.service\.orca)\.`)
-
-// handlers returns the handlers of a registration that are read-only, or that every replica
-// executes. A service on a plain grpc.Server is checked only in a program that has not been
-// migrated yet.
-func (p *program) handlers(pass *analysis.Pass, call *ast.CallExpr) (all []handler) {
-	s, registrar := p.registeredService(pass, call)
-	if t := pass.TypesInfo.TypeOf(registrar); p.Replicated && t.String() == "*"+grpcPackage+".Server" {
-		return nil
-	}
-	if p.Exempt["/"+s.Name+"/"] || infrastructure.MatchString(s.Name) {
-		return nil
-	}
-	methods := types.NewMethodSet(pass.TypesInfo.TypeOf(call.Args[1]))
-	for _, name := range union(s.Unary, s.Streams) {
-		full := "/" + s.Name + "/" + name
-		inheritsExemption := p.Exempt[s.Name] && slices.Contains(s.Unary, name)
-		isPrimaryOnly := p.Exempt[full] || inheritsExemption
-		if isPrimaryOnly && !p.ReadOnly[full] {
-			continue
-		}
-		for m := range methods.Methods() {
-			if m.Obj().Exported() && foldName(m.Obj().Name()) == foldName(name) {
-				all = append(all, handler{full, nameOf(m.Obj())})
-			}
-		}
-	}
-	return all
-}
-
-// foldName removes the differences between a method's names in protobuf and in Go.
-func foldName(name string) string { return strings.ToLower(strings.ReplaceAll(name, "_", "")) }

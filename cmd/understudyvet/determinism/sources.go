@@ -11,12 +11,14 @@ import (
 const (
 	rootPackage    = "github.com/understudy-rpc/understudy"
 	replicaPackage = rootPackage + "/replica"
+	serverPackage  = rootPackage + "/server"
 	grpcPackage    = "google.golang.org/grpc"
 	protobufModule = "google.golang.org/protobuf"
 	followFunc     = rootPackage + ".Follow"
 	timerHandle    = "(*" + rootPackage + ".Timer).Handle"
 	taskHandle     = "(*" + rootPackage + ".Task[Q, R]).Handle"
 	taskStart      = "(*" + rootPackage + ".Task[Q, R]).Start"
+	sideEffectFunc = rootPackage + ".SideEffect"
 	randFunc       = rootPackage + ".Rand"
 )
 
@@ -35,12 +37,30 @@ const (
 	randomKey    kind = "random task key" // a hazard only in a timer, and in the function done of a task
 	liveRead     kind = "live read"
 	write        kind = "write" // the only hazard of a read, and none in a replicated method
+
+	// The hazards of a writing method that is not ordinary, and so lacks the context of its RPC.
+	contextValue kind = "context value"
+	peerLookup   kind = "peer"
+	header       kind = "unlisted header"
+	addedValue   kind = "added value" // no hazard, but it makes the lookups of its key harmless
+
+	// The hazards of an ordinary handler.
+	outsideState   kind = "state outside tables"
+	idempotencyKey kind = "idempotency key"
 )
 
+// isNondeterministic reports whether h can make the replicas of a handler disagree.
+func (h hazard) isNondeterministic() bool {
+	return slices.Contains([]kind{clock, timer, randomness, goroutine, wait, mapOrder, marshaledMap, unstableText},
+		h.Kind)
+}
+
+const orMakeOrdinary = ", or make the handler ordinary with replica.WithOrdinaryHandlers"
+
 var remedies = map[kind]string{
-	clock:      "use understudy.Now, or declare the method primary-only or read-only",
+	clock:      "use understudy.Now" + orMakeOrdinary,
 	timer:      "use an understudy.Timer",
-	randomness: "use understudy.Rand, or declare the method primary-only or read-only",
+	randomness: "use understudy.Rand" + orMakeOrdinary,
 	goroutine:  "use understudy.Go, or an understudy.Task or Timer for background work",
 	wait:       "use understudy.Wait in a streaming method or understudy.SideEffect, or declare the method read-only",
 	mapOrder:   "iterate over slices.Sorted(maps.Keys(m)), or sort the result",
@@ -52,6 +72,14 @@ var remedies = map[kind]string{
 		"as in Key(plan, month), and call Rand only after Start",
 	unstableText: "its spacing differs between builds; use the message itself, or pass JSON through json.Compact " +
 		"and add " + ignoreDirective,
+
+	contextValue: "the values of the server's interceptors are absent here; use understudy.Principal" + orMakeOrdinary,
+	peerLookup:   "the peer is absent here; use understudy.Principal" + orMakeOrdinary,
+	header:       "the header is absent here; list it in replica.WithIncomingMetadata" + orMakeOrdinary,
+
+	outsideState: "a failover loses this write, and an error does not undo it; keep the state in a table, " +
+		"or add " + ignoreDirective + " for a cache or a statistic",
+	idempotencyKey: "it fails the call, because the handler may run again; pay or send in an understudy.Task",
 }
 
 // sources classifies functions of trusted packages by full name.
@@ -77,6 +105,8 @@ var sources = map[string]kind{
 	taskStart: write,
 
 	"(*" + rootPackage + ".Topic[V]).Follow": liveRead,
+
+	grpcPackage + "/peer.FromContext": peerLookup, rootPackage + ".IdempotencyKey": idempotencyKey,
 }
 
 // sourceKind returns the kind of hazard that obj is, or "".

@@ -34,12 +34,21 @@ func (s step) path() []string {
 // it, so the walker makes one finding of all hazards behind such a call.
 type walker struct {
 	program    *program
+	scope      scope
 	visited    map[string]bool     // the handlers, and the user's nodes
 	successors map[string][]string // caches program.successors, which searches all types
 }
 
-func newWalker(p *program) *walker {
-	return &walker{program: p, visited: map[string]bool{}, successors: map[string][]string{}}
+// A scope says whether a walker follows calls into side effects.
+type scope bool
+
+const (
+	skipSideEffects  scope = false
+	enterSideEffects scope = true
+)
+
+func newWalker(p *program, s scope) *walker {
+	return &walker{program: p, scope: s, visited: map[string]bool{}, successors: map[string][]string{}}
 }
 
 // walk returns the hazards that root reaches through nodes not yet visited, if isRelevant accepts
@@ -118,6 +127,10 @@ func (w *walker) next(name string) []string {
 	found, ok := w.successors[name]
 	if !ok {
 		found = w.program.successors(w.program.Nodes[name])
+		if w.scope == skipSideEffects {
+			isSideEffect := func(used string) bool { return w.program.Nodes[used].IsSideEffect }
+			found = slices.DeleteFunc(slices.Clone(found), isSideEffect)
+		}
 		w.successors[name] = found
 	}
 	return found
