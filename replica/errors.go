@@ -22,12 +22,18 @@ var ErrLastInSync = node.ErrLastInSync
 //   - omits a table or timer that has rows;
 //   - declares a new task with the name of a timer that has rows;
 //   - gives a field number, at any depth, another type than any earlier primary has declared, apart
-//     from a change between an enum and int32; or
+//     from a change between an enum and int32;
+//   - gives the name of a field or of an enum value another number than the latest primary, unless
+//     the field's type changes too;
+//   - moves two existing fields into or out of a oneof;
+//   - gives the number of a removed field or enum value another name, or that field another oneof;
+//     or
 //   - has other options for a method, unless a rolling upgrade may change them.
 //
-// Types are not checked inside an Any, beyond a table's outermost 2,000 fields, or more than one
-// step into a recursion. A replica whose journal has entries to replay with other options shows
-// that in understudyctl status for 10 s before Serve returns.
+// Nothing is checked inside an Any or in a stream's state. Types and removed numbers are not
+// checked beyond a table's outermost 2,000 fields and 2,000 enum values, or more than one step into
+// a recursion. A replica whose journal has entries to replay with other options shows that in
+// understudyctl status for 10 s before Serve returns.
 type IncompatibleError struct {
 	// Field is "protocol", "level", "version", "durability", "mode", a full method name, or "table"
 	// or "migration" followed by a space and the name. It is "format" if a version of

@@ -29,13 +29,17 @@ func Describe(tables map[string]protoreflect.MessageType) *pb.Schema {
 	return s
 }
 
-// maxFields limits the fields that are described per table. Their number can be exponential in the
-// size of the descriptors.
+// maxFields limits the fields that are described per table, and also the enum values. Their number
+// can be exponential in the size of the descriptors.
 const maxFields = 2000
 
-// fieldsOf returns the fields of d and of the messages in it. It follows a recursive type once, and
-// prefers the outermost fields.
+// valueSeparator precedes the number of an enum value in its FieldSchema.path.
+const valueSeparator = "="
+
+// fieldsOf returns the fields of d and of the messages in it, and the values of their enums. It
+// follows a recursive type once, and prefers the outermost fields.
 func fieldsOf(d protoreflect.MessageDescriptor) (fields []*pb.FieldSchema) {
+	var values []*pb.FieldSchema
 	type nested struct {
 		path, name string
 		types      []protoreflect.MessageDescriptor // from d to this one
@@ -51,17 +55,39 @@ func fieldsOf(d protoreflect.MessageDescriptor) (fields []*pb.FieldSchema) {
 			f := all.Get(i)
 			path := fmt.Sprint(in.path, f.Number())
 			name := in.name + string(f.Name())
-			fields = append(fields, &pb.FieldSchema{Path: path, Name: name, Type: typeOf(f)})
-			if o := f.ContainingOneof(); o != nil && !o.IsSynthetic() {
-				fields[len(fields)-1].Oneof = string(o.FullName())
+			fields = append(fields, &pb.FieldSchema{Path: path, Name: name, Type: typeOf(f), Oneof: string(oneofOf(f))})
+			if f.Enum() != nil {
+				values = appendValues(values, path, name, f.Enum())
 			}
 			if m := f.Message(); m != nil && !repeats {
 				queue = append(queue, nested{path + ".", name + ".", append(slices.Clip(in.types), m)})
 			}
 		}
 	}
+
+	fields = append(fields, values...)
 	slices.SortFunc(fields, func(a, b *pb.FieldSchema) int { return strings.Compare(a.GetPath(), b.GetPath()) })
 	return fields
+}
+
+// appendValues appends the enum values of the field with the given path and name, without aliases.
+func appendValues(all []*pb.FieldSchema, path, name string, enum protoreflect.EnumDescriptor) []*pb.FieldSchema {
+	values := enum.Values()
+	for i := range min(values.Len(), maxFields-len(all)) {
+		if v := values.Get(i); v == values.ByNumber(v.Number()) {
+			all = append(all, &pb.FieldSchema{Path: fmt.Sprint(path, valueSeparator, v.Number()),
+				Name: name + "." + string(v.Name()), Type: "enum value"})
+		}
+	}
+	return all
+}
+
+// oneofOf returns the name of the oneof that has f, or "". An optional field is in none.
+func oneofOf(f protoreflect.FieldDescriptor) protoreflect.FullName {
+	if o := f.ContainingOneof(); o != nil && !o.IsSynthetic() {
+		return o.FullName()
+	}
+	return ""
 }
 
 // typeOf is stricter than protobuf's rules: a rollback from int64 to int32 would truncate values,

@@ -31,7 +31,7 @@ type Schema struct {
 	Tables []*TableSchema `protobuf:"bytes,2,rep,name=tables,proto3" json:"tables,omitempty"`
 	// In the order in which they run. A record has those that have started.
 	Migrations []*Migration `protobuf:"bytes,3,rep,name=migrations,proto3" json:"migrations,omitempty"`
-	// An encoded google.protobuf.FileDescriptorSet with the types of the rows, for tools. It omits
+	// An encoded google.protobuf.FileDescriptorSet with the types of the rows. It omits
 	// the types that no row contains, so its files may have unresolved references.
 	Files []byte `protobuf:"bytes,4,opt,name=files,proto3" json:"files,omitempty"`
 	// Set in a copy of a record for another group: the active protocol version.
@@ -302,10 +302,10 @@ func (x *TableSchema) GetHasRows() bool {
 	return false
 }
 
-// FieldSchema describes a field of a row, at any depth.
+// FieldSchema describes a field of a row, at any depth, or a value of such a field's enum.
 type FieldSchema struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The field numbers that lead to it, such as "5.2".
+	// The field numbers that lead to it, such as "5.2". The enum value 3 of that field has "5.2=3".
 	Path string `protobuf:"bytes,1,opt,name=path,proto3" json:"path,omitempty"`
 	// The names of those fields, such as "address.city".
 	Name string `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
