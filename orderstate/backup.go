@@ -114,10 +114,16 @@ func (b *Backup) changesSince(last OrderNum) Changes {
 }
 
 // IsAnnounced reports whether an order entry that is not in the log yet matches m's ID and digest.
-// The index of those pending entries is built on demand.
 func (b *Backup) IsAnnounced(m Message) bool {
+	o, ok := b.pendingEntry(m.MessageID)
+	return ok && o.Digest == m.Digest
+}
+
+// pendingEntry returns the entry of a message, if it has arrived and is not in the log yet. The
+// index of those pending entries is built on demand.
+func (b *Backup) pendingEntry(id MessageID) (o Ordered, ok bool) {
 	if len(b.pendingDestOrder) == 0 {
-		return false
+		return o, false
 	}
 
 	if b.pendingByID == nil {
@@ -127,8 +133,8 @@ func (b *Backup) IsAnnounced(m Message) bool {
 		}
 	}
 
-	o, ok := b.pendingDestOrder[b.pendingByID[m.MessageID]]
-	return ok && o.Kind.HasMessage() && o.Message() == m.MessageID && o.Digest == m.Digest
+	o, ok = b.pendingDestOrder[b.pendingByID[id]]
+	return o, ok && o.Kind.HasMessage() && o.Message() == id
 }
 
 func (b *Backup) indexPending(k OrderNum, o Ordered) {

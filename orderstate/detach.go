@@ -218,8 +218,9 @@ func (p *Primary) DetachedAt(n Session) []Replica {
 // messages, from its own log or from the clients. Check again after Acknowledge, Remove and Attach.
 func (p *Primary) CanReply(n Session, k OrderNum) bool {
 	// p.effects lists, in order, the unstable entries whose messages no client could resend:
-	// session openings, commands such as effect results, and forwarded requests. After a crash the
-	// new log could end before such an entry, and omit the result that the client has accepted.
+	// session openings, commands such as effect results, outcomes and forwarded requests. After a
+	// crash the new log could end before such an entry, and omit the result that the client has
+	// accepted.
 	if len(p.effects) > 0 && p.effects[0] <= k && !without(n2Replies) {
 		return false
 	}

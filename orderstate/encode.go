@@ -41,6 +41,7 @@ func (p *Primary) AppendTo(b []byte) []byte {
 	b = appendMap(b, p.reflected, appendUint, appendUint)
 	b = appendMap(b, p.held, appendUint, appendUint)
 	b = appendMap(b, p.declared, appendUint, appendUint)
+	b = appendBool(b, p.isLevelStable)
 	b = appendUints(b, uint64(p.quota), uint64(p.round), uint64(len(p.effects)))
 	for _, k := range p.effects {
 		b = appendUint(b, k)
@@ -124,7 +125,11 @@ func (t *epochTable) appendTo(b []byte) []byte {
 }
 
 func appendOrdered(b []byte, o Ordered) []byte {
-	return appendUints(b, uint64(o.OrderNum), uint64(o.SeqNum), uint64(o.Session), uint64(o.Kind), uint64(o.First),
+	kind := uint64(o.Kind) << 1
+	if o.HasOutcome {
+		kind |= 1
+	}
+	return appendUints(b, uint64(o.OrderNum), uint64(o.SeqNum), uint64(o.Session), kind, uint64(o.First),
 		uint64(o.Time), uint64(o.Quota), uint64(o.TimeoutMs), o.Digest, uint64(o.Epoch))
 }
 

@@ -363,15 +363,3 @@ func (h *History) clone() *History {
 	c.sessions = h.sessions.clone()
 	return &c
 }
-
-// unstableEffects returns the entries above stable that hold back replies. These are session
-// openings, commands and forwarded requests, whose messages no client could resend after a
-// failover.
-func (h *History) unstableEffects(stable OrderNum) (effects []OrderNum) {
-	for _, o := range h.Above(stable) {
-		if h.holdsReplies(o.OrderInfo) {
-			effects = append(effects, o.OrderNum)
-		}
-	}
-	return effects
-}

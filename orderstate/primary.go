@@ -30,11 +30,13 @@ type Primary struct {
 	// declared holds each session's highest AnsweredUpTo from requests that were not ordered.
 	declared map[Session]SeqNum
 	attached attachments
-	// effects lists the unstable session openings, side-effect results and forwarded requests. A
-	// reply waits until those that precede it are stable; see History.holdsReplies.
+	// effects lists the unstable entries whose messages no client could resend. A reply waits until
+	// those that precede it are stable; see holdsReplies.
 	effects []OrderNum
 	quota   uint8     // see SetQuota
 	round   ReadRound // the newest one
+
+	isLevelStable bool // see SetLevelStable
 }
 
 // acknowledgement is a backup's progress in this epoch. started is set once it has acknowledged the
@@ -96,9 +98,20 @@ func NewPrimary(
 		}
 	}
 
-	p.effects = h.unstableEffects(p.stable)
+	p.effects = p.unstableEffects()
 	p.advanceStable()
 	return p, nil
+}
+
+// unstableEffects returns the entries above the stable point that hold back replies, because no
+// client could resend their messages after a failover.
+func (p *Primary) unstableEffects() (effects []OrderNum) {
+	for _, o := range p.PendingSourceOrder() {
+		if p.holdsReplies(o.OrderInfo) {
+			effects = append(effects, o.OrderNum)
+		}
+	}
+	return effects
 }
 
 // History returns the primary's log. The caller must not modify it.
@@ -154,13 +167,22 @@ func (p *Primary) Order(m Message, now int64) (o OrderInfo, v Verdict, changes C
 
 // OrderWithTimeout is like [Primary.Order], and sets the entry's TimeoutMs.
 func (p *Primary) OrderWithTimeout(m Message, now int64, timeoutMs uint32) (o OrderInfo, v Verdict, changes Changes) {
+	return p.orderRequest(m, OrderInfo{TimeoutMs: timeoutMs}, now)
+}
+
+// orderRequest is like Order. o has the optional fields of the entry.
+func (p *Primary) orderRequest(m Message, o OrderInfo, now int64) (_ OrderInfo, v Verdict, changes Changes) {
 	v = p.classify(m.MessageID, m.AnsweredUpTo)
 	if v != Fresh {
 		return OrderInfo{}, p.Classify(m.MessageID, m.AnsweredUpTo), Changes{}
 	}
 	p.h.messages.add(p.h.sessions.known[m.Session], m) // replaces any unordered copy of m
-	o, changes = p.appendEntry(OrderInfo{SeqNum: m.SeqNum, Session: m.Session, Kind: Request, Digest: m.Digest,
-		TimeoutMs: timeoutMs}, now)
+
+	o.Kind = Request
+	o.Session = m.Session
+	o.SeqNum = m.SeqNum
+	o.Digest = m.Digest
+	o, changes = p.appendEntry(o, now)
 	return o, Fresh, changes
 }
 
@@ -236,7 +258,7 @@ func (p *Primary) appendEntry(o OrderInfo, now int64) (OrderInfo, Changes) {
 	o.Quota = p.quota
 	o.Time = max(now, p.h.lastTime)
 	p.h.append(Ordered{o, p.epoch})
-	if p.h.holdsReplies(o) {
+	if p.holdsReplies(o) {
 		p.effects = append(p.effects, o.OrderNum)
 	}
 

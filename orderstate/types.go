@@ -75,6 +75,9 @@ type OrderInfo struct {
 	// Quota is the primary's decision on how the entry may grow the state. It is opaque to this
 	// package; 0 imposes no limit.
 	Quota uint8
+	// HasOutcome is set for a Request that the primary has executed before it ordered it. The
+	// message then has the outcome too, so it differs from the copies that the client has sent.
+	HasOutcome bool
 	// TimeoutMs is the time from Time to the caller's deadline, or 0 if it is not recorded.
 	TimeoutMs uint32
 	// First is the epoch that first ordered the entry. It seeds Rand, so later epochs preserve it.
@@ -127,7 +130,8 @@ func (o OrderInfo) check() error {
 	case Barrier:
 		isValid = o.Session == 0 && !namesCall
 	}
-	if isValid {
+	hasStrayOutcome := o.HasOutcome && o.Kind != Request
+	if isValid && !hasStrayOutcome {
 		return nil
 	}
 
@@ -138,6 +142,9 @@ func (o OrderInfo) check() error {
 func (o OrderInfo) String() string {
 	switch o.Kind {
 	case Request:
+		if o.HasOutcome {
+			return fmt.Sprintf("%d:outcome %d/%d", o.OrderNum, o.Session, o.SeqNum)
+		}
 		return fmt.Sprintf("%d:%d/%d", o.OrderNum, o.Session, o.SeqNum)
 	case Open:
 		return fmt.Sprintf("%d:open", o.OrderNum)

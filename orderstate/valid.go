@@ -231,7 +231,7 @@ func (p *Primary) Valid() error {
 	// pushed is the last entry sent directly to the backups. p.effects caches the unstable entries
 	// whose messages no client could resend, and must agree with the log.
 	add(p.pushed <= p.Last(), "push", "pushed %d is beyond the last entry %d", p.pushed, p.Last())
-	effects := p.h.unstableEffects(p.stable)
+	effects := p.unstableEffects()
 	add(slices.Equal(effects, p.effects), "effects", "effects %v are above %d, but tracked are %v", effects, p.stable,
 		p.effects)
 

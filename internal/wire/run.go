@@ -143,7 +143,8 @@ func (s *Seal) Open(a orderstate.Announcement) (orderstate.Run, error) {
 
 // A packed entry consists of:
 //
-//	flags     the kind (2 bits), flagKnown, flagNext, flagFirst, flagTimeout and flagQuota
+//	flags     the kind (2 bits), flagKnown, flagNext, flagFirst, flagTimeout, flagQuota and
+//	          flagOutcome
 //	sub-kind  control entries only: 1 abort, 2 barrier, 3 effect result, 4 resume
 //	session   an index into the run's session table if flagKnown, else a session to add to it
 //	seqNum    omitted if flagNext: it follows the session's previous one
@@ -163,6 +164,7 @@ const (
 	flagFirst   = 1 << 4
 	flagTimeout = 1 << 5
 	flagQuota   = 1 << 6
+	flagOutcome = 1 << 7 // since protocol 4
 	tableSize   = format.RunSessions
 )
 
@@ -217,6 +219,9 @@ func pack(b []byte, r orderstate.Run) []byte {
 		if o.Quota != 0 {
 			flags |= flagQuota
 		}
+		if o.HasOutcome {
+			flags |= flagOutcome
+		}
 
 		b = append(b, flags)
 		if o.Kind.IsControl() {
@@ -265,7 +270,7 @@ func unpack(e orderstate.Envelope, b []byte) (orderstate.Run, error) {
 	for n := range r.Entries {
 		flags := rd.byte()
 		o := orderstate.OrderInfo{OrderNum: e.First + orderstate.OrderNum(n), Kind: orderstate.Kind(flags & flagKind),
-			First: e.Epoch}
+			First: e.Epoch, HasOutcome: flags&flagOutcome != 0}
 
 		// A control entry, such as a stream's abort, has its exact kind in a second byte. An
 		// unknown one comes from a newer release; truncated input is reported below instead.

@@ -189,7 +189,9 @@ type Wake struct {
 	// microseconds.
 	ExtendToUs int64 `protobuf:"varint,4,opt,name=extend_to_us,json=extendToUs,proto3" json:"extend_to_us,omitempty"`
 	// The extension only makes up for steps of the group's time, so it counts as no grace period.
-	OnlySteps     bool `protobuf:"varint,5,opt,name=only_steps,json=onlySteps,proto3" json:"only_steps,omitempty"`
+	OnlySteps bool `protobuf:"varint,5,opt,name=only_steps,json=onlySteps,proto3" json:"only_steps,omitempty"`
+	// Set if the primary has run the timer's handler already. Since protocol 4.
+	Outcome       *Outcome `protobuf:"bytes,6,opt,name=outcome,proto3" json:"outcome,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -257,6 +259,13 @@ func (x *Wake) GetOnlySteps() bool {
 		return x.OnlySteps
 	}
 	return false
+}
+
+func (x *Wake) GetOutcome() *Outcome {
+	if x != nil {
+		return x.Outcome
+	}
+	return nil
 }
 
 // OutageReport lets a successor continue the samples with which a primary measures outages.
@@ -522,7 +531,7 @@ var File_understudy_v1_timer_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_timer_proto_rawDesc = "" +
 	"\n" +
-	"\x19understudy/v1/timer.proto\x12\runderstudy.v1\"\xdf\x02\n" +
+	"\x19understudy/v1/timer.proto\x12\runderstudy.v1\x1a\x1bunderstudy/v1/outcome.proto\"\xdf\x02\n" +
 	"\x05Timer\x12\x15\n" +
 	"\x06due_us\x18\x01 \x01(\x03R\x05dueUs\x12\x12\n" +
 	"\x04keys\x18\x02 \x03(\fR\x04keys\x12\x15\n" +
@@ -541,7 +550,7 @@ const file_understudy_v1_timer_proto_rawDesc = "" +
 	"extensions\x18\v \x01(\rR\n" +
 	"extensions\x12\x15\n" +
 	"\x06set_us\x18\f \x01(\x03R\x05setUs\x12.\n" +
-	"\x13retried_maybe_fired\x18\r \x01(\bR\x11retriedMaybeFired\"\x83\x01\n" +
+	"\x13retried_maybe_fired\x18\r \x01(\bR\x11retriedMaybeFired\"\xb5\x01\n" +
 	"\x04Wake\x12\x12\n" +
 	"\x04keys\x18\x01 \x03(\fR\x04keys\x12\x14\n" +
 	"\x05table\x18\x02 \x01(\tR\x05table\x12\x10\n" +
@@ -549,7 +558,8 @@ const file_understudy_v1_timer_proto_rawDesc = "" +
 	"\fextend_to_us\x18\x04 \x01(\x03R\n" +
 	"extendToUs\x12\x1d\n" +
 	"\n" +
-	"only_steps\x18\x05 \x01(\bR\tonlySteps\"\xd0\x01\n" +
+	"only_steps\x18\x05 \x01(\bR\tonlySteps\x120\n" +
+	"\aoutcome\x18\x06 \x01(\v2\x16.understudy.v1.OutcomeR\aoutcome\"\xd0\x01\n" +
 	"\fOutageReport\x12\x1b\n" +
 	"\tsample_us\x18\x01 \x01(\x03R\bsampleUs\x12&\n" +
 	"\x0fsince_sample_ns\x18\x02 \x01(\x03R\rsinceSampleNs\x12\x1e\n" +
@@ -590,16 +600,18 @@ var file_understudy_v1_timer_proto_goTypes = []any{
 	(*OutageHistory)(nil),        // 3: understudy.v1.OutageHistory
 	(*OutageHistory_Outage)(nil), // 4: understudy.v1.OutageHistory.Outage
 	(*OutageHistory_Step)(nil),   // 5: understudy.v1.OutageHistory.Step
+	(*Outcome)(nil),              // 6: understudy.v1.Outcome
 }
 var file_understudy_v1_timer_proto_depIdxs = []int32{
-	3, // 0: understudy.v1.OutageReport.history:type_name -> understudy.v1.OutageHistory
-	4, // 1: understudy.v1.OutageHistory.outages:type_name -> understudy.v1.OutageHistory.Outage
-	5, // 2: understudy.v1.OutageHistory.steps:type_name -> understudy.v1.OutageHistory.Step
-	3, // [3:3] is the sub-list for method output_type
-	3, // [3:3] is the sub-list for method input_type
-	3, // [3:3] is the sub-list for extension type_name
-	3, // [3:3] is the sub-list for extension extendee
-	0, // [0:3] is the sub-list for field type_name
+	6, // 0: understudy.v1.Wake.outcome:type_name -> understudy.v1.Outcome
+	3, // 1: understudy.v1.OutageReport.history:type_name -> understudy.v1.OutageHistory
+	4, // 2: understudy.v1.OutageHistory.outages:type_name -> understudy.v1.OutageHistory.Outage
+	5, // 3: understudy.v1.OutageHistory.steps:type_name -> understudy.v1.OutageHistory.Step
+	4, // [4:4] is the sub-list for method output_type
+	4, // [4:4] is the sub-list for method input_type
+	4, // [4:4] is the sub-list for extension type_name
+	4, // [4:4] is the sub-list for extension extendee
+	0, // [0:4] is the sub-list for field type_name
 }
 
 func init() { file_understudy_v1_timer_proto_init() }
@@ -607,6 +619,7 @@ func file_understudy_v1_timer_proto_init() {
 	if File_understudy_v1_timer_proto != nil {
 		return
 	}
+	file_understudy_v1_outcome_proto_init()
 	file_understudy_v1_timer_proto_msgTypes[4].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
