@@ -16,6 +16,7 @@ import (
 
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/internal/client"
+	options "github.com/understudy-rpc/understudy/internal/method"
 	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -53,8 +54,8 @@ func (g *groupCall) Callee() turn.Callee { return g.to }
 
 // IsReadOnly implements turn.NestedCall.
 func (g *groupCall) IsReadOnly() bool {
-	options, _ := g.to.methodOptions(g.method)
-	return options.ReadOnly
+	o, _ := g.to.methodOptions(g.method)
+	return o.ReadOnly
 }
 
 // Plan implements turn.NestedCall. The primary calls it before it sends a handler's call to another
@@ -332,8 +333,11 @@ func ExternalDialOptions() []grpc.DialOption {
 					defer cancel()
 				}
 
-				// A new primary may repeat the call. The ID lets the server recognize that.
-				ctx = metadata.AppendToOutgoingContext(ctx, wire.CallIDKey, info.ID)
+				// A new primary may repeat the call. The ID lets the server recognize that. An
+				// ordinary handler has no ID, and so can call only a method that needs none.
+				if info.RefuseKey == nil || !options.IsDescribedReadOnly(method) {
+					ctx = metadata.AppendToOutgoingContext(ctx, wire.CallIDKey, info.Key())
+				}
 				o.Err = invoker(ctx, method, req, resp, conn, opts...)
 			})))
 		}),

@@ -62,6 +62,18 @@ type EffectInfo struct {
 	Track  Tracker // set for a call to another group
 	// Inherited reports that a lost group may have made the call, with a ticket that is lost too.
 	Inherited bool
+	// RefuseKey is set in an ordinary handler, whose side effects have no idempotency key. It fails
+	// the call and exits the calling goroutine.
+	RefuseKey func()
+}
+
+// Key returns the idempotency key of a side effect that is about to use it. If there is none, it
+// does not return, because the caller would otherwise pay without one.
+func (i EffectInfo) Key() string {
+	if i.RefuseKey != nil {
+		i.RefuseKey()
+	}
+	return i.ID
 }
 
 // EffectResult is the result of an Effect: a message, or an error that is converted to a status.

@@ -7,12 +7,15 @@ import (
 	"google.golang.org/grpc/metadata"
 )
 
-// ReaderKey is the metadata key of an encoded Reader. A unary read embeds it in its request, and
+// ReaderKey is the metadata key of an encoded Reader. A unary call embeds it in its request, and
 // can therefore be multiplexed. Only the peer listener accepts it.
 const ReaderKey = "understudy-reader-bin"
 
-// A Reader describes the stock client of a forwarded read.
+// A Reader describes the stock client of a forwarded read, or of a write whose ordinary handler
+// reads the context of its RPC. It may hold a token, and so must never enter the log.
 type Reader struct {
+	// IsWrite means that the entry replica takes the call for a write.
+	IsWrite bool
 	// Unverified means that the server's interceptors have not seen the call, so the primary must
 	// run them.
 	Unverified bool
@@ -40,12 +43,22 @@ const (
 	lacksValuesKey       = "understudy-lacks-values"
 )
 
-// Encode returns one byte for Unverified, and then the peer and each pair of a key and a value.
+// The bits of the first byte of an encoded Reader.
+const (
+	unverifiedBit = 1 << iota
+	writeBit
+)
+
+// Encode returns one byte for Unverified and IsWrite, and then the peer and each pair of a key and
+// a value.
 func (r Reader) Encode() string {
 	const typicalSize = 512
 	b := make([]byte, 1, typicalSize)
 	if r.Unverified {
-		b[0] = 1
+		b[0] |= unverifiedBit
+	}
+	if r.IsWrite {
+		b[0] |= writeBit
 	}
 
 	b = appendString(b, r.Peer)
@@ -66,7 +79,7 @@ func (r Reader) Encode() string {
 // DecodeReader is the inverse of Reader.Encode. The primary uses it to recover the peer and the
 // metadata of a stock client whose read an entry replica has forwarded.
 func DecodeReader(encoded string) (Reader, error) {
-	// The first byte is Unverified, and the peer follows it.
+	// The first byte has two flags, and the peer follows it.
 	if encoded == "" {
 		return Reader{}, errMalformedReader
 	}
@@ -76,7 +89,8 @@ func DecodeReader(encoded string) (Reader, error) {
 	}
 
 	// The rest is pairs of a key and a value. Two reserved keys stand for flags.
-	r := Reader{Unverified: encoded[0] != 0, Peer: peer, Metadata: metadata.MD{}}
+	r := Reader{Unverified: encoded[0]&unverifiedBit != 0, IsWrite: encoded[0]&writeBit != 0, Peer: peer,
+		Metadata: metadata.MD{}}
 	for rest != "" {
 		key, afterKey, hasKey := consumeString(rest)
 		value, afterValue, hasValue := consumeString(afterKey)

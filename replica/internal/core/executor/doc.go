@@ -8,6 +8,7 @@
 // # Files
 //
 //	turn_        locking, running and replaying one entry
+//	ordinary_    running a handler before its entry, and applying its outcome
 //	stream_      the handlers of streaming calls
 //	effect_      side effects and nested calls
 //	checkpoint_  saving and restoring the state
@@ -32,6 +33,9 @@
 // replayed if another primary has ordered its entry. A parked turn is interrupted if it will get no
 // result, for example because the replica replaces its state. Its handler then continues with an
 // error outside any step, and must commit nothing, because no other replica does the same.
+//
+// An ordinary handler runs only at the primary, while its turn has its keys but no entry yet. Such
+// a run is not an open turn. The entry has its outcome, which every replica applies in one step.
 //
 // A primary-only handler runs as one side effect of its turn. The logged result has its writes and
 // its reply, which the backups apply without running the handler.

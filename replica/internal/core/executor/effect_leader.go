@@ -139,7 +139,7 @@ func (t *Turn) startEffects(l *leader) {
 		// The effect may have been performed already: in an earlier epoch, or by a lost group whose
 		// timer this group has inherited.
 		a := attempt{t: t, p: p, leader: l, first: t.effects.resultBytes == 0, execution: t.currentExecution()}
-		a.info.Inherited = t.timer.GetMaybeFired()
+		a.info.Inherited = t.isInherited()
 		a.info.Retry = t.fromLog || uint64(t.entry.First) != l.epoch || a.info.Inherited
 
 		ctx, cancel := context.WithCancel(l.ctx)
@@ -219,8 +219,7 @@ func (a attempt) run(ctx context.Context) {
 		if v := recover(); v != nil {
 			_ = m.app.logPanic(v, "in", p.Label)
 		}
-		a.order(ctx, failedResult(status.Errorf(codes.Internal,
-			"understudy: function passed to %s panicked or called runtime.Goexit", p.Label)))
+		a.order(ctx, failedResult(errEffectExited(p.Label)))
 	}()
 
 	result := a.perform(ctx)
@@ -228,6 +227,10 @@ func (a attempt) run(ctx context.Context) {
 	if result != nil { // nil leaves the effect to the next primary
 		a.order(ctx, result)
 	}
+}
+
+func errEffectExited(label string) error {
+	return status.Errorf(codes.Internal, "understudy: function passed to %s panicked or called runtime.Goexit", label)
 }
 
 // freeQuota returns the size limit for the result. The result of a primary-only handler ends its

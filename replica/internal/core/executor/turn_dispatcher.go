@@ -139,7 +139,11 @@ func (m *Machine) dispatch(ctx context.Context, e *Entry, beforeWait func()) (*T
 		}
 		t = m.NewTimerTurn(c.GetWake())
 	case orderstate.Request:
-		t = m.NewTurn(&e.Logged)
+		if e.HasOutcome {
+			t = m.newOutcomeTurn(e.Logged)
+		} else {
+			t = m.NewTurn(&e.Logged)
+		}
 	case orderstate.Open:
 		t = m.NewOpenTurn(e.Logged.Nonce)
 	case orderstate.Abort, orderstate.Resume:

@@ -3,12 +3,14 @@ package executor
 import (
 	"crypto/hmac"
 	"crypto/sha256"
+	"encoding/binary"
 	"fmt"
 	"hash/crc32"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 )
 
@@ -22,6 +24,9 @@ const (
 	TimerExecution   ExecutionKind = "timer"   // the handler of a timer
 	CleanupExecution ExecutionKind = "cleanup" // the rest of a streaming handler after its call was aborted
 	ResumeExecution  ExecutionKind = "resume"  // a streaming handler that continues in a Resume entry
+	// DeliveryExecution is the run of an ordinary handler for a call from an outbox, which every
+	// successor receives again. It has no order number.
+	DeliveryExecution ExecutionKind = "delivery"
 	// MigrationExecution is the batch of a migration that follows its cursor. It has no order
 	// number.
 	MigrationExecution ExecutionKind = "migration"
@@ -81,20 +86,62 @@ var errSkipped = status.Error(codes.Aborted,
 // a restart. The guard records it so that a crash can be attributed, and skips it at an operator's
 // request. An empty id means that it has recorded nothing.
 func (t *Turn) admit(execution Execution) bool {
-	m := t.m
-	execution.secret = m.secret
-	id, run := m.guard.Enter(execution)
-	if id != "" {
-		t.executions = append(t.executions, id)
-	}
-	if run {
+	execution.secret = t.m.secret
+	if t.enterGuard(execution) {
 		return true
 	}
 
 	t.skipped = true
-	m.app.replayLog.markSkipped(t.step.orderNum, execution)
+	t.m.app.replayLog.markSkipped(t.step.orderNum, execution)
 	t.out.addMarker() // a replica that ran the execution reports a mismatch
 	return false
+}
+
+// enterGuard is the part of admit that does not affect the turn's output.
+func (t *Turn) enterGuard(execution Execution) (run bool) {
+	id, run := t.m.guard.Enter(execution)
+	if id != "" {
+		t.executions = append(t.executions, id)
+	}
+	return run
+}
+
+// admitRun is like admit for the run of an ordinary handler. A run that kills the process leaves no
+// entry to skip, so the outcome records the decision. A client gives up on such a call by itself,
+// but a timer or an outbox would kill every successor.
+func (t *Turn) admitRun() bool {
+	var execution Execution
+	switch {
+	case t.wake != nil:
+		execution = t.timerExecution()
+	case t.isMessage:
+		// The message ID stays the same across tickets, and is private to its sender.
+		sum := sha256.Sum256(fmt.Appendf(nil, "%q %q", t.principal, t.caller[wire.MessageKey][0]))
+		execution = Execution{Kind: DeliveryExecution, Method: *t.name,
+			details: [2]uint64{binary.BigEndian.Uint64(sum[:]), binary.BigEndian.Uint64(sum[8:])}}
+	default:
+		return true
+	}
+	execution.secret = t.m.secret
+	return t.enterGuard(execution)
+}
+
+// isCallSkipped reports whether an operator has skipped the turn's request. Applying an outcome runs
+// no user code, and so needs no Guard.
+func (t *Turn) isCallSkipped() bool {
+	if t.outcome != nil {
+		return t.outcome.GetSkipped()
+	}
+	return t.fromLog && !t.admitCall(t.body.Method)
+}
+
+// isTimerSkipped is like isCallSkipped for the turn's timer. It sets t.skipped.
+func (t *Turn) isTimerSkipped() bool {
+	if t.outcome != nil {
+		t.skipped = t.outcome.GetSkipped()
+		return t.skipped
+	}
+	return !t.admit(t.timerExecution())
 }
 
 // currentExecution returns the ID of the turn's newest execution, or "" if the Guard does not track
@@ -125,10 +172,10 @@ func (t *Turn) admitCall(method string) bool {
 		details: [2]uint64{uint64(o.First), o.Digest}})
 }
 
-func (t *Turn) admitTimer() bool {
+func (t *Turn) timerExecution() Execution {
 	row := crc32.Update(crc32.Checksum([]byte(t.wake.GetTable()), castagnoli), castagnoli, t.wake.GetKey())
-	return t.admit(Execution{Kind: TimerExecution, Method: *t.name, OrderNum: orderstate.OrderNum(t.timer.GetSetBy()),
-		details: [2]uint64{t.timer.GetId() + uint64(row), uint64(t.timer.GetDueUs())}})
+	return Execution{Kind: TimerExecution, Method: *t.name, OrderNum: orderstate.OrderNum(t.timer.GetSetBy()),
+		details: [2]uint64{t.timer.GetId() + uint64(row), uint64(t.timer.GetDueUs())}}
 }
 
 // skipInput aborts the streaming call whose message the Guard has skipped. The handler cleans up as

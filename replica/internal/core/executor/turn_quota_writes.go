@@ -177,7 +177,7 @@ func (r *primaryRun) admitEffect() error {
 
 	isFirstEffect := !r.hasEffects && !r.info.Retry
 	if isFirstEffect {
-		fitsQuota := r.t.allowsEffect(r.env.Tx) && r.hasSpace()
+		fitsQuota := r.t.allowsEffect(r.env.Tx) && r.t.hasSpace(r.env.Tx, r.t.flags())
 		if !fitsQuota {
 			r.refuse()
 		}
@@ -189,16 +189,16 @@ func (r *primaryRun) admitEffect() error {
 	return nil
 }
 
-// hasSpace reports whether the writes of a run without side effects are admitted. Only the result
-// is replicated, so the decision needs no entry. Writes within the entry's allowance need no
-// permission. Larger ones need a grant of space, which an entry that was ordered above the quota
-// (Exceeded) does not get.
-func (r *primaryRun) hasSpace() bool {
-	request, needed := r.t.needsSpace(r.env.Tx, r.t.flags().Allowance(), false)
+// hasSpace reports whether the writes of an ordinary or primary-only run without side effects are
+// admitted. Only the result is replicated, so the decision needs no entry. Writes within the
+// allowance of f need no permission. Larger ones need a grant of space, which a turn that began
+// above the quota (Exceeded) does not get.
+func (t *Turn) hasSpace(tx *tables.Tx, f quota.Flags) bool {
+	request, needed := t.needsSpace(tx, f.Allowance(), false)
 	if !needed {
 		return true
 	}
-	return r.t.flags()&quota.Exceeded == 0 && r.t.grant(request)
+	return f&quota.Exceeded == 0 && t.grant(request)
 }
 
 // admitWrites applies the state quota after a primary-only handler, which backups do not run, has
@@ -213,7 +213,7 @@ func (r *primaryRun) admitWrites(ctx context.Context) {
 	r.mu.Lock()
 	hasEffects := r.hasEffects
 	late := hasEffects || r.info.Retry
-	if !late && !r.hasSpace() {
+	if !late && !r.t.hasSpace(r.env.Tx, r.t.flags()) {
 		r.refuse()
 	}
 	r.mu.Unlock()

@@ -60,6 +60,16 @@ func (d *stepOutput) addMarker() { d.addMessage(1, 0, nil, 0) }
 // addWrites adds committed writes to the current digest. Their bytes must match in order too.
 func (d *stepOutput) addWrites(catalog *tables.Catalog, writes tables.Writes) {
 	portable, crc := catalog.Sum(writes)
+	d.addWritesSum(writes, portable, crc)
+}
+
+// addLoggedWrites is like addWrites for those of an outcome. Every release has the same bytes, so
+// they need no parsing.
+func (d *stepOutput) addLoggedWrites(writes tables.Writes) {
+	d.addWritesSum(writes, crc32.Checksum(writes, castagnoli), 0)
+}
+
+func (d *stepOutput) addWritesSum(writes tables.Writes, portable, crc uint32) {
 	d.addMessage(portable, crc, nil, 0)
 	d.unordered += portable + crc
 	d.writes = writes

@@ -13,7 +13,6 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
-	"github.com/understudy-rpc/understudy/replica/internal/forward"
 	"github.com/understudy-rpc/understudy/replica/internal/state/replies"
 )
 
@@ -74,11 +73,11 @@ func (s *Server) interceptForwarded(
 	ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler,
 ) (any, error) {
 	// During an upgrade, only one of the two replicas may consider the method read-only. If that is
-	// the entry replica, it has skipped its interceptors, so serveForwardedRead must refuse the
+	// the entry replica, it has skipped its checks of a write, so serveForwardedRead must refuse the
 	// call.
 	c := callFrom(ctx)
-	isRead := c.invocation.Method.ReadOnly || len(c.invocation.Caller[forward.ReaderKey]) > 0
-	if isRead && c.invocation.Method != readIndexMethod {
+	needsContext := c.invocation.Method.ReadOnly || c.hasReader()
+	if needsContext && c.invocation.Method != readIndexMethod {
 		next = func(ctx context.Context, req any) (any, error) { return s.serveForwardedRead(ctx, c, req, info) }
 	}
 	return s.interceptUnary(ctx, req, info, next)

@@ -202,6 +202,12 @@ func (s *Server) checkDeclarations() error {
 				fmt.Errorf("replica: an option names %q, which is not a replicated method or service", name))
 		}
 	}
+	for _, name := range s.app.Ordinary.Exempt {
+		if s.app.Method(name) == nil && !s.services[name] && s.app.Catalog().Timers[name] == nil {
+			errs = append(errs, fmt.Errorf(
+				"replica: WithDeterministic names %q, which is not a replicated method, service, timer or task", name))
+		}
+	}
 	return errors.Join(errs...)
 }
 

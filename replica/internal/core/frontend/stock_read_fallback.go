@@ -17,7 +17,7 @@ import (
 // its own interceptors, as for a write. It remembers nothing about primaries, because each call may
 // reach another shard or a successor.
 
-// forwardUnverified forwards a unary read whose interceptors the primary should run. A primary that
+// forwardUnverified forwards a unary call whose interceptors the primary should run. A primary that
 // has none, as during an upgrade, answers errInterceptorsDiffer. This replica then runs its own.
 func (c *stockCall) forwardUnverified(req any, info *grpc.UnaryServerInfo) (any, error) {
 	reply, err := c.serve(c.rpc, atPrimary)

@@ -302,7 +302,7 @@ func (c *serverStream) deliver(ctx context.Context, r *member.Request, in *strea
 	if err := c.authorize(&in.input); err != nil {
 		return err
 	}
-	t, err := r.TakeTurn(ctx, 0, executor.FromAnyone)
+	t, err := r.TakeTurn(ctx, 0, executor.FromAnyone, nil)
 	if err != nil {
 		return err
 	}

@@ -63,6 +63,8 @@ type Upstream struct {
 	backup *backup           // nil while a joiner has no state
 	spool  *checkpoint.Queue // the messages that a joiner has yet to apply
 
+	lastEntry orderstate.OrderNum // the highest that the stream has carried; guarded by the member's mu
+
 	// Owned by the fetching goroutine.
 	missingSince map[orderstate.MessageID]time.Duration
 	fetched      map[orderstate.MessageID]bool // requests fetched in the previous round
@@ -286,6 +288,9 @@ func (u *Upstream) AwaitLate(ctx context.Context) ([]orderstate.MessageID, error
 	}
 
 	late := slices.DeleteFunc(missing, func(id orderstate.MessageID) bool {
+		if k := bk.state.PendingOutcome(id); k != 0 {
+			return !u.shouldFetchOutcome(k, now-u.missingSince[id])
+		}
 		return !bk.shouldFetch(id, u.missingSince[id], now)
 	})
 
@@ -297,6 +302,19 @@ func (u *Upstream) AwaitLate(ctx context.Context) ([]orderstate.MessageID, error
 		u.fetched[id] = true
 	}
 	return late, nil
+}
+
+// shouldFetchOutcome is like backup.shouldFetch for entry k, whose message has an outcome and has
+// been missing for the given time.
+func (u *Upstream) shouldFetchOutcome(k orderstate.OrderNum, missing time.Duration) bool {
+	// The stream has that message before the entry, so a late copy from the client has replaced it.
+	if k <= u.lastEntry {
+		return true
+	}
+
+	// The entry has overtaken the stream, through the client. A fetch would send a large outcome
+	// over a slow link twice.
+	return missing >= maxFetchDelay && !u.isReceiving()
 }
 
 // UpdateInSync updates and returns this backup's in-sync status from a view of the store. The

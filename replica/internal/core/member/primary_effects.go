@@ -179,9 +179,9 @@ func (b *Backups) sendExpedited(bs *BackupStream) {
 	bs.expedited = upTo
 	for _, o := range p.History().Between(after, upTo) {
 		// Only the primary has a command, so it always sends that. A request needs a copy only if
-		// the backup expects it from the client; detached and relayed ones were sent already. The
-		// copy merely saves time, so a full queue omits it.
-		fromClient := o.Kind == orderstate.Request && p.AttachedAt(bs.peer.ID, o.Session) &&
+		// the backup expects it from the client; detached and relayed ones were sent already, and
+		// so were outcomes. The copy merely saves time, so a full queue omits it.
+		fromClient := o.Kind == orderstate.Request && !o.HasOutcome && p.AttachedAt(bs.peer.ID, o.Session) &&
 			!b.m.clients.known[o.Session].shouldRelay(o.SeqNum)
 		sendsCopy := fromClient && !bs.isBacklogged()
 		if o.Kind == orderstate.Command || sendsCopy {

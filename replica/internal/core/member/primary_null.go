@@ -33,6 +33,7 @@ func (pr *Primary) SendNull() {
 	for _, bs := range pr.Backups.streams {
 		if bs.sent+1 == r.First && sealed != nil && !bs.isJoining() {
 			bs.sendRelayed(pr.Backups)
+			pr.Backups.sendOutcomes(bs, r.Entries)
 			bs.sent = r.Last()
 			bs.enqueueRun(sealed)
 		} else {

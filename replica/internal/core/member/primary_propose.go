@@ -1,6 +1,7 @@
 package member
 
 import (
+	"cmp"
 	"context"
 
 	"google.golang.org/grpc/codes"
@@ -110,17 +111,52 @@ func (pr *Primary) Propose(ctx context.Context, c *pb.Command) (orderstate.Order
 // have, and with the outages until then, which accept must not retain. accept may still change the
 // command. If it returns false, ProposeTurn appends nothing and returns nil. No entry is ordered
 // while accept runs, so it must neither block nor call the member.
+//
+// An ordinary handler runs between accept and its entry. accept then gets the last entry so far,
+// because after an error there is no other.
 func (pr *Primary) ProposeTurn(
 	t *executor.Turn, accept func(k orderstate.OrderNum, nowUs int64, outages *timers.Outages) bool,
 ) error {
-	return pr.controlTurn(pr.Ctx, t, func(now int64) (o orderstate.OrderInfo, push bool) {
+	defer t.Unlock()
+	if err := t.Lock(pr.Ctx, pr.Ctx); err != nil {
+		return err
+	}
+	if err := t.Enter(pr.Ctx); err != nil {
+		return err
+	}
+
+	var prepareErr error
+	ordered, err := pr.orderTurn(t, func(now int64) (o orderstate.OrderInfo, push bool) {
 		pr.sampleOutagesAt(now)
-		if !accept(pr.state.Last()+1, now, &pr.m.outages) {
+		k := pr.state.Last()
+		if !t.IsOrdinary() {
+			k++
+		}
+		if !accept(k, now, &pr.m.outages) {
+			return o, false
+		}
+
+		if t.IsOrdinary() { // unless accept has made the command extend a lease
+			prepareErr = pr.prepareRun(t, now)
 			return o, false
 		}
 		o, _ = pr.orderCommand(t.EncodeCommand(), now)
 		return o, true
 	})
+
+	if t.HasRun() {
+		if err := t.RunOrdinary(context.Background(), nil); err != nil {
+			return err
+		}
+		ordered, err = pr.orderTurn(t, func(now int64) (o orderstate.OrderInfo, push bool) {
+			o, _ = pr.orderCommand(t.OutcomeMessage(), now)
+			return o, true
+		})
+	}
+	if ordered {
+		pr.executeTurn(t)
+	}
+	return cmp.Or(prepareErr, err)
 }
 
 // AwaitStable waits until no failover can lose entry k or an entry of an earlier epoch, and the

@@ -37,7 +37,7 @@ func (s *sessionInfo) shouldRelay(q orderstate.SeqNum) bool {
 // relayedMessages returns the requests among the given entries that the primary must relay.
 func (cl *clients) relayedMessages(order []orderstate.Ordered) (ids []orderstate.MessageID) {
 	for _, o := range order {
-		if o.Kind == orderstate.Request && cl.known[o.Session].shouldRelay(o.SeqNum) {
+		if o.Kind == orderstate.Request && !o.HasOutcome && cl.known[o.Session].shouldRelay(o.SeqNum) {
 			ids = append(ids, o.Message())
 		}
 	}

@@ -29,6 +29,12 @@ func (pr *Primary) runTurn(ctx context.Context, t *executor.Turn, order orderFun
 	if ordered, err := pr.orderTurn(t, order); !ordered {
 		return err
 	}
+	pr.executeTurn(t)
+	return nil
+}
+
+// executeTurn runs a turn that orderTurn has begun.
+func (pr *Primary) executeTurn(t *executor.Turn) {
 	t.RunIsolated()
 	m := pr.m
 	m.mu.Lock()
@@ -37,7 +43,25 @@ func (pr *Primary) runTurn(ctx context.Context, t *executor.Turn, order orderFun
 	if m.hasUnwrittenChecksums() {
 		signal(m.signals.journal)
 	}
-	return nil
+}
+
+// mayOrder reports whether t, which has locked its keys, may get an entry or begin a run.
+func (pr *Primary) mayOrder(t *executor.Turn) bool {
+	switch {
+	case pr.isOver():
+		return false
+	case pr.hasLogEnded():
+		// The primary has promised a stopping backup that the log ends here. No backup would
+		// acknowledge a further entry, and the primary could not write its checkpoint when it stops.
+		return false
+	case t.HasRun():
+		// A handover lets the running handlers finish, or the successor would run them again.
+		return !pr.isHoldingResults() && t.IsRunCurrent()
+	}
+
+	// A handover may have begun. It fixes where the successor's epoch starts, so a further entry
+	// would be dropped.
+	return pr.serving
 }
 
 // orderTurn calls order to append an entry that no client has requested, such as a timer's or a
@@ -49,9 +73,7 @@ func (pr *Primary) orderTurn(t *executor.Turn, order orderFunc) (ordered bool, e
 	m.mu.Lock()
 	defer m.mu.Unlock()
 
-	// While the turn waited for its keys, the primary may have promised a successor or a stopping
-	// backup that the log ends here.
-	if pr.isOver() || !pr.serving || pr.hasLogEnded() {
+	if !pr.mayOrder(t) {
 		return false, ErrNotPrimary
 	}
 

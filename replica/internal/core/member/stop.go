@@ -31,7 +31,7 @@ func (m *State) endLog(leaver *membership.Peer) orderstate.OrderNum {
 	// back. The backup waits only for the Step timeout, so with tables, give up on the turns after
 	// half of it. A checkpoint can hold them, and the next start repeats their side effects.
 	mayLeaveTurns := m.Executor.HasTables() && leaver.LeavingFor(m.runTime()) > m.Timeouts().Step()/2
-	expectsResults := m.Executor.HasOpenTurns() && !pr.isHoldingResults() && !mayLeaveTurns
+	expectsResults := m.Executor.HasUnfinishedWork() && !pr.isHoldingResults() && !mayLeaveTurns
 	if admitsCalls || expectsResults {
 		return 0
 	}
@@ -69,7 +69,7 @@ func (m *State) MayFinishCalls() bool {
 	}
 
 	// Below the floor the primary starts no calls, so only those that have begun can finish.
-	hasWork := m.Executor.HasOpenTurns() || !pr.Backups.belowFloor()
+	hasWork := m.Executor.HasUnfinishedWork() || !pr.Backups.belowFloor()
 	return hasWork && pr.Backups.tracker.MayStabilize()
 }
 

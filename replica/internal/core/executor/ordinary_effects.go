@@ -1,0 +1,114 @@
+package executor
+
+import (
+	"context"
+	"errors"
+	"math/rand/v2"
+	"runtime"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/internal/tables"
+	"github.com/understudy-rpc/understudy/internal/turn"
+	"github.com/understudy-rpc/understudy/orderstate"
+	"github.com/understudy-rpc/understudy/replica/internal/nested"
+)
+
+// A discarded run frees its keys, and its retry may find other rows. If it had paid, another call
+// could spend the same money. So the library lets an ordinary handler only read from the outside
+// world. Its tasks and one-way calls are rows, which commit with its other writes.
+
+// Perform implements turn.Effects. It logs no result, and so need not wait for the backups.
+func (r *ordinaryRun) Perform(_ context.Context, env *turn.Turn, e *turn.Effect) (res turn.EffectResult, err error) {
+	if err := env.Tx.Err(); err != nil { // the call will be rolled back
+		return res, err
+	}
+
+	// This context lacks the turn, so the effect can use neither tables nor further effects.
+	ctx := r.ctx.cancelable()
+	switch {
+	case ctx.Err() != nil:
+		return res, status.FromContextError(ctx.Err()).Err()
+	case e.OnlyReports:
+		return e.Do(ctx, turn.EffectInfo{}), nil
+	case e.Call == nil:
+		return r.performWithoutKey(ctx, env, e)
+	}
+	return r.callGroup(ctx, env, e)
+}
+
+// performWithoutKey performs a side effect, and fails the call if that asks for an idempotency key.
+func (r *ordinaryRun) performWithoutKey(
+	ctx context.Context, env *turn.Turn, e *turn.Effect,
+) (turn.EffectResult, error) {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+
+	// The effect must not continue to its payment. A panic could be recovered, or would end the
+	// process if the effect has started the goroutine.
+	refuseKey := func() {
+		env.Tx.Fail(status.Errorf(codes.FailedPrecondition,
+			"understudy: %s is an ordinary handler, which may run more than once, so %s has no idempotency key "+
+				"and may only read; pay in an understudy.Task, or exempt the handler with replica.WithDeterministic",
+			env.Method(), e.Label))
+		cancel()
+		runtime.Goexit()
+	}
+
+	var res turn.EffectResult // may be read only if Do has returned
+	err := r.t.m.app.RunIsolated(ctx, e.Label, func() error {
+		res = e.Do(ctx, turn.EffectInfo{RefuseKey: refuseKey})
+		return nil
+	})
+
+	switch {
+	case env.Tx.Err() != nil:
+		return turn.EffectResult{}, env.Tx.Err()
+	case IsAbnormalExit(err):
+		return turn.EffectResult{Err: errEffectExited(e.Label)}, nil
+	case err != nil:
+		return turn.EffectResult{}, status.FromContextError(errors.Join(err, ctx.Err())).Err()
+	}
+	return res, nil
+}
+
+// callGroup makes a call to another group, if that is a read or a one-way call.
+func (r *ordinaryRun) callGroup(ctx context.Context, env *turn.Turn, e *turn.Effect) (res turn.EffectResult, err error) {
+	t := r.t
+	t.m.app.Callees.Add(e.Call.Callee())
+
+	// The run has no position in the log that could make the call's ID unique.
+	number := env.NextEffect()
+	random := orderstate.OrderInfo{First: orderstate.Epoch(rand.Uint64()), OrderNum: orderstate.OrderNum(rand.Uint64())}
+	info := turn.EffectInfo{ID: turn.EffectID(t.m.group(), random, number), Inherited: r.isInherited}
+
+	sender := t.m.sender()
+	switch plan, err := sender.Plan(ctx, e.Call, info); {
+	case err != nil:
+		return res, err
+	case plan.OneWay != nil:
+		// The row counts toward the quota like any other. applyOutcome gives it its position.
+		value, err := sender.EncodeOneWay(plan.OneWay, info)
+		if err == nil {
+			env.Tx.PutRow(nested.Position{Effect: number}.Row(t.keys, value))
+		}
+		return res, err
+	case plan != turn.Plan{}:
+		return res, status.Errorf(codes.FailedPrecondition,
+			"understudy: %s is an ordinary handler, which may run more than once, so it cannot make a writing call "+
+				"to group %s; use a one-way method or an understudy.Task, or exempt the handler with "+
+				"replica.WithDeterministic", env.Method(), e.Call.Callee().Name())
+	}
+
+	info.Track = t.m.tracker(&t.lock) // for the deadlock detector
+	return e.Do(ctx, info), nil
+}
+
+// Spawn implements turn.Effects.
+func (r *ordinaryRun) Spawn(env *turn.Turn, f func()) (wait func()) {
+	return r.spawn(r.t.m.app, env, f)
+}
+
+// Transact implements turn.Effects.
+func (r *ordinaryRun) Transact(f func(*tables.Tx)) { f(r.t.env.Tx) }

@@ -1,0 +1,297 @@
+package executor
+
+import (
+	"context"
+	"errors"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/internal/tables"
+	"github.com/understudy-rpc/understudy/orderstate"
+	"github.com/understudy-rpc/understudy/replica/internal/quota"
+	"github.com/understudy-rpc/understudy/replica/internal/state/replies"
+)
+
+// The primary runs an ordinary handler under its keys, and then orders one entry with the outcome
+// (the outcome rule). The owner of such a turn adds two calls to the usual ones:
+//
+//	Lock → Enter → PrepareRun → RunOrdinary → Begin → Run → Unlock
+//
+// A run that gets no entry never happened: Unlock discards it, and a retry runs the handler again.
+
+// ErrInterrupted means that the RPC or the primary's epoch has ended during a run.
+var ErrInterrupted = errors.New("replica: the run of a handler was interrupted")
+
+// errNotRun is the outcome of a turn that needs no handler, because every replica will find its
+// reply: a redirection, or that of its idempotency key. The caller receives it only if the key
+// expires before the entry.
+var errNotRun = status.Error(codes.Unavailable, "understudy: the call was not executed; retry it")
+
+// An ordinaryRun is one execution of an ordinary handler. The handler can outlive the run, so the
+// methods that it calls read only the constant fields of the turn.
+type ordinaryRun struct {
+	goroutines
+
+	// These are constant while the handler runs.
+	t           *Turn
+	ctx         runContext
+	after       orderstate.OrderNum // the last entry when the run began
+	flags       quota.Flags
+	isInherited bool // see Turn.isInherited
+
+	mu        sync.Mutex // guards isRunning, and is held while abandon unlocks the turn
+	isRunning bool       // the handler runs on the goroutine of the turn's owner
+
+	// The rest belongs to the owner of the turn.
+	reply     replies.Reply
+	isSkipped bool // by an operator
+	took      time.Duration
+	message   []byte        // of the entry
+	cause     error         // of a timer's failure; the outcome omits its text
+	logSpace  chan struct{} // the semaphore that the run holds for a large message, or nil
+	isFreed   bool          // see freeRun
+}
+
+// IsOrdinary reports whether the primary must run the turn's handler before it orders the turn.
+func (t *Turn) IsOrdinary() bool {
+	runsHandler := t.scope == scopeKeys && t.method != nil && t.wake.GetExtendToUs() == 0
+	return runsHandler && t.method.Ordinary
+}
+
+// PrepareRun captures the replicated values for the run of a turn that has entered. They are those
+// after the entry last, at the group's time now in Unix microseconds, so no entry may be ordered
+// meanwhile. It runs no user code and does not block.
+func (t *Turn) PrepareRun(last orderstate.OrderNum, now int64) {
+	t.run = &ordinaryRun{t: t, after: last, flags: quota.Flags(t.DecideQuota())}
+	t.captureState(now)
+	t.env.InitOrdinary(t.method.Name, now)
+
+	// Reserve what an open turn would, or a burst of runs would all rely on the same free space.
+	t.growth.space.expected.raise(&t.m.expectedGrowth, t.predictGrowth())
+	if t.idempotent != nil {
+		t.m.idempotent.Park(t.idempotent)
+	}
+	t.m.runs.add(t.run)
+}
+
+// HasRun reports whether PrepareRun has been called.
+func (t *Turn) HasRun() bool { return t.run != nil }
+
+// RunOrdinary runs the handler of a prepared turn with a context that derives from rpc, and encodes
+// its outcome. i is nil for a timer. After an error, which is ErrInterrupted or a status, the
+// caller must unlock the turn. So it must after a panic or runtime.Goexit in the handler of a
+// client's call, which both pass through.
+func (t *Turn) RunOrdinary(rpc context.Context, i *Invocation) error {
+	r := t.run
+	t.live = i
+	if t.wake != nil {
+		t.timer = tables.DecodeTimer(t.m.rows.Get(t.wake.GetTable(), string(t.wake.GetKey())))
+	}
+	t.prepareEnv(t.caller, r)
+	t.beginTx()
+	r.isInherited = t.isInherited()
+
+	// The handler may block, and so may the Guard, but neither must delay a checkpoint.
+	t.m.leaveStep(&t.step)
+	switch {
+	case t.moved != nil || t.hasRecordAfter(r.after):
+		r.reply.SetError(errNotRun)
+	case !t.admitRun():
+		r.isSkipped = true
+		r.reply.SetError(errSkipped)
+	default:
+		if err := r.callHandler(rpc); err != nil {
+			return err
+		}
+	}
+
+	if err := r.encodeOutcome(); err != nil {
+		return err
+	}
+	if r.awaitLogSpace(rpc) != nil || t.reenterStep(rpc) != nil {
+		return ErrInterrupted
+	}
+	return nil
+}
+
+// hasRecordAfter reports whether the turn would find a reply under its idempotency key, if its
+// entry followed k.
+func (t *Turn) hasRecordAfter(k orderstate.OrderNum) bool {
+	return t.idempotent != nil && t.m.idempotent.Get(t.idempotent, t.retentionEntry(k+1)) != nil
+}
+
+// callHandler sets r.reply, or returns why the run must be discarded.
+func (r *ordinaryRun) callHandler(rpc context.Context) error {
+	t := r.t
+	began := time.Now()
+	deadline, hasDeadline := rpc.Deadline()
+	if !hasDeadline {
+		deadline = began.Add(defaultHandlerTimeout)
+	}
+	r.ctx = runContext{rpc: rpc, epoch: t.epoch, env: &t.env, deadline: deadline}
+	defer r.ctx.end()
+
+	// The failure of a timer, or of a call from an outbox, must become an entry even if it is a
+	// panic or a timeout. The timer would otherwise never back off, and the outbox would take the
+	// missing entry for a rejection, and repeat the call ahead of all its others.
+	ordersEveryFailure := t.wake != nil || t.isMessage
+	ctx := WithCaller(&r.ctx, t.caller)
+	var isComplete bool
+	switch {
+	case t.wake != nil:
+		isComplete = r.callIsolated(ctx, timerCall{t})
+	case ordersEveryFailure:
+		isComplete = r.callIsolated(ctx, t.live)
+	default:
+		isComplete = r.callInline(ctx, t.live)
+	}
+	r.took = time.Since(began)
+	t.method.cost.Observe(r.took)
+
+	switch {
+	case isComplete:
+		return nil
+	case r.ctx.isInterrupted():
+		return ErrInterrupted
+	case ordersEveryFailure:
+		r.reply = replies.Reply{}
+		r.reply.SetError(errHandlerTimeout(t.method.Name))
+		return nil
+	}
+	return errHandlerTimeout(t.method.Name)
+}
+
+// callInline calls the handler on this goroutine, so that a recovery interceptor sees its panic and
+// its stack. It reports whether the handler has returned before its context ended. One that has
+// noticed the end may have done only a part of its work.
+func (r *ordinaryRun) callInline(ctx context.Context, call handlerCall) (isComplete bool) {
+	t := r.t
+	r.isRunning = true
+	t.m.runs.watch(r)
+	defer func() { // also after a panic
+		wasAbandoned := !r.stopRunning()
+		isComplete = !wasAbandoned && r.ctx.Err() == nil
+	}()
+
+	t.m.app.callOrPanic(ctx, &t.env, &r.reply, call)
+	r.awaitSpawned()
+	return true
+}
+
+// stopRunning returns the turn to its owner, and reports whether it still has its keys.
+func (r *ordinaryRun) stopRunning() (wasRunning bool) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	wasRunning = r.isRunning
+	r.isRunning = false
+	return wasRunning
+}
+
+// abandon discards a run whose context has ended while its handler is still running. A handler that
+// ignores its context would otherwise keep its keys, and on a deposed primary would block the
+// entries of the successor.
+func (r *ordinaryRun) abandon() {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.isRunning {
+		r.isRunning = false
+		r.t.Unlock()
+	}
+}
+
+// callIsolated is like callInline, but turns a panic or runtime.Goexit into a reply. It leaves the
+// handler behind when its context ends.
+func (r *ordinaryRun) callIsolated(ctx context.Context, call handlerCall) (isComplete bool) {
+	t := r.t
+	reply := new(replies.Reply)
+	done := make(chan struct{})
+	t.m.workers.Go(func() {
+		defer close(done)
+		defer r.awaitSpawned()
+		t.m.app.call(ctx, &t.env, reply, call)
+	})
+
+	select {
+	case <-done:
+		r.reply = *reply
+		return r.ctx.Err() == nil
+	case <-r.ctx.Done():
+		return false
+	}
+}
+
+// awaitLogSpace waits until the log has space for a large message. Runs were admitted for the size
+// of their requests only, so they pass one at a time, or all would rely on the same free space.
+func (r *ordinaryRun) awaitLogSpace(rpc context.Context) error {
+	t := r.t
+	if r.addedBytes() <= maxSmallResult {
+		return nil
+	}
+
+	t.stop() // another handler can use the processor meanwhile
+	semaphore := t.m.leading.Load().largeResult
+	return t.wait(rpc, func(ctx context.Context) error {
+		select {
+		case semaphore <- struct{}{}:
+			r.logSpace = semaphore
+			t.m.log.AwaitLogSpace(ctx)
+		case <-ctx.Done():
+		}
+		return ctx.Err()
+	})
+}
+
+// reenterStep prevents a checkpoint again, so that the turn can begin.
+func (t *Turn) reenterStep(rpc context.Context) error {
+	t.step.slot, t.step.running = t.m.app.steps.tryAcquireRead(t.name)
+	if t.step.running {
+		return nil
+	}
+	return t.wait(rpc, func(ctx context.Context) (err error) {
+		t.step, err = t.m.enterStep(ctx, t.name)
+		return err
+	})
+}
+
+// IsRunCurrent reports whether a run's outcome may still be ordered, as far as the replicated values
+// go that its keys do not protect. No entry may be ordered meanwhile.
+func (t *Turn) IsRunCurrent() bool {
+	// Events that the handler has appended could have the numbers of lost ones.
+	hasSameLoss := t.discarded.GetLostUpTo() == t.m.Discarded().GetLostUpTo()
+
+	// A scan may have missed the rows of a slot that has arrived. A handler with keys depends only
+	// on their slot, so the moves of others need not repeat it.
+	owned := t.m.app.owned()
+	hasSameSlots := owned == t.owned
+	if !hasSameSlots && t.keys != nil {
+		hasSameSlots = t.moved == nil && t.m.app.checkSlot(owned, t.keys) == nil
+	}
+	return hasSameLoss && hasSameSlots && t.protocol == t.m.Protocol()
+}
+
+// freeRun frees what the turn's run holds, and discards the run unless it has an entry. It is
+// idempotent.
+func (t *Turn) freeRun() {
+	r := t.run
+	if r == nil || r.isFreed {
+		return
+	}
+	r.isFreed = true
+
+	if r.logSpace != nil {
+		<-r.logSpace
+	}
+	if t.idempotent != nil {
+		t.m.idempotent.Unpark(t.idempotent)
+	}
+
+	if t.entry.OrderNum == 0 {
+		t.leaveExecutions()
+		t.growth.space.Free()
+		t.m.runs.remove(r)
+		t.m.OnExecuted() // a handover may be waiting for the run
+	}
+}

@@ -1,0 +1,104 @@
+package member
+
+import (
+	"context"
+	"errors"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/internal/format"
+	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
+)
+
+// This file implements the outcome rule: the primary runs an ordinary handler while it holds the
+// keys, and then orders one entry with the outcome.
+
+// errNoOutcomes is a last defense, because such a group refuses a replica with ordinary handlers.
+var errNoOutcomes = status.Errorf(codes.FailedPrecondition,
+	"understudy: ordinary handlers need protocol %d; run understudyctl finalize-upgrade", format.OutcomeProtocol)
+
+// runAndOrder is like order for a request with an ordinary handler, which it runs first.
+func (r *Request) runAndOrder(ctx context.Context, t *executor.Turn, i *executor.Invocation) error {
+	pr := r.primary
+	if err := r.prepareRun(t); err != nil {
+		return err
+	}
+
+	returned := false
+	defer func() {
+		if !returned { // the handler has panicked, or has called runtime.Goexit
+			t.Unlock()
+		}
+	}()
+	err := t.RunOrdinary(ctx, i)
+	returned = true
+	if errors.Is(err, executor.ErrInterrupted) {
+		return WaitError(ctx)
+	} else if err != nil {
+		return err
+	}
+
+	message := pr.m.Message(r.MessageID, r.AnsweredUpTo, r.Body.(*wire.Body).Method, t.OutcomeMessage())
+
+	pr.m.mu.Lock()
+	defer pr.m.mu.Unlock()
+	if err := r.checkOrder(t); err != nil {
+		return err
+	}
+
+	pr.state.SetQuota(t.DecideQuota())
+	o, v, ch := pr.state.OrderOutcome(message, pr.now())
+
+	// Below Stable, this reply and all later ones wait for the backups, as they do for a command.
+	if v == orderstate.Fresh && pr.start.GetLevel() != pb.Level_LEVEL_STABLE {
+		pr.Backups.expedited = o.OrderNum
+	}
+	return r.begin(t, message.Size, o, v, ch)
+}
+
+// prepareRun makes the checks of order before the handler runs, because a refusal afterwards would
+// waste the run. It acquires mu.
+func (r *Request) prepareRun(t *executor.Turn) error {
+	pr := r.primary
+	pr.m.mu.Lock()
+	defer pr.m.mu.Unlock()
+
+	now := pr.now()
+	if err := r.checkOrder(t); err != nil {
+		return err
+	}
+	if r.stage != requestPending { // an interceptor has called its handler a second time
+		return verdictError(orderstate.Duplicate)
+	}
+	if err := r.checkLimits(t, now); err != nil {
+		return err
+	}
+	return pr.prepareRun(t, now)
+}
+
+// prepareRun calls t.PrepareRun for the end of the log.
+func (pr *Primary) prepareRun(t *executor.Turn, now int64) error {
+	// A backup of an earlier build would take the outcome for a request.
+	if pr.m.Executor.Protocol() < format.OutcomeProtocol {
+		return errNoOutcomes
+	}
+	t.PrepareRun(pr.state.Last(), max(now, pr.state.History().LastTime()))
+	return nil
+}
+
+// sendOutcomes queues the messages that have an outcome among entries, which are about to be queued
+// for a backup. No client has those messages. A joiner receives all messages anyway.
+func (b *Backups) sendOutcomes(bs *BackupStream, entries []orderstate.OrderInfo) {
+	if bs.isJoining() {
+		return
+	}
+	for _, o := range entries {
+		if o.HasOutcome {
+			b.queueMessage(bs, o.Message())
+		}
+	}
+}

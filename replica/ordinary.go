@@ -1,0 +1,38 @@
+package replica
+
+// WithOrdinaryHandlers lets every unary write, timer and done of a task be ordinary Go: it may use
+// time.Now, random numbers and the order of a map, and a release may change what it computes. Only
+// the primary runs it, while it holds the keys, and one log entry replicates its writes and its
+// reply. By default every replica runs the handlers, which must then be deterministic.
+//
+// The handler of a call has the context of its RPC, with the values of the server's interceptors,
+// the peer, the metadata and the deadline. Its panic reaches those interceptors. A handler without a
+// deadline gets one of 10 s. When its context ends, its writes are discarded and its keys are freed,
+// even if it continues.
+//
+// A handler commits once, but runs at least once: after a failover or a broken connection, a retry
+// runs it again. So it must keep its state in tables, and start an understudy.Task for a payment or
+// a mail. It may read from other services and make one-way calls. A writing call to another group
+// fails with FailedPrecondition, and so does a side effect that needs an idempotency key. No backup
+// checks its result.
+//
+// Ordered streams stay deterministic, and methods with [WithPrimaryOnly] keep that behavior. See
+// also [WithDeterministic].
+//
+// [New] fails unless the service has [Tables], and [Replica.Serve] returns an [IncompatibleError]
+// if the group's protocol is below 4. A rolling upgrade may add or remove the option. Any replica
+// of such a group may become the primary, and its own options then apply. So add the option in one
+// release, and let the handlers rely on it only in the next.
+func WithOrdinaryHandlers() Option { return func(c *config) { c.Ordinary.IsEnabled = true } }
+
+// WithDeterministic exempts handlers from [WithOrdinaryHandlers], and has no effect without it.
+// Every replica then runs them, so they must be deterministic, and lack the context of their RPC. In
+// return they can make a writing call to another group, and their side effects have idempotency
+// keys.
+//
+// A name is that of a method, "/package.Service/Method", of a service, "package.Service", or of a
+// timer or a task. [Replica.Serve] returns an error if it is not registered. A rolling upgrade may
+// add or remove a name, if the handler is deterministic in both releases.
+func WithDeterministic(names ...string) Option {
+	return func(c *config) { c.Ordinary.Exempt = append(c.Ordinary.Exempt, names...) }
+}
