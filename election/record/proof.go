@@ -36,12 +36,16 @@ func (p Proof) apply(s State) (Group, error) {
 	return s.Group, nil
 }
 
-// AcceptLoss is the Setting that records an operator's consent to the loss of entries that were
-// ordered before the given epoch. It raises Group.LossAcceptedBefore, and sets Group.Forced.
-type AcceptLoss uint64
+// AcceptLoss is the Setting that records an operator's consent to the loss of entries. It sets
+// Group.Forced.
+type AcceptLoss struct {
+	Before    uint64 // the entries were ordered before this epoch; raises Group.LossAcceptedBefore
+	CallsLost bool   // sets Group.CallsLost
+}
 
-func (epoch AcceptLoss) apply(s State) (Group, error) {
-	s.Group.LossAcceptedBefore = max(s.Group.LossAcceptedBefore, uint64(epoch))
+func (a AcceptLoss) apply(s State) (Group, error) {
+	s.Group.LossAcceptedBefore = max(s.Group.LossAcceptedBefore, a.Before)
+	s.Group.CallsLost = a.CallsLost || (s.Group.Forced && s.Group.CallsLost)
 	s.Group.Forced = true
 	return s.Group, nil
 }

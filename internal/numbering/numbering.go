@@ -136,6 +136,7 @@ func Merge(a, b *pb.Discarded) *pb.Discarded {
 	for _, d := range []*pb.Discarded{a, b} {
 		merged.LostUpTo = max(merged.LostUpTo, d.GetLostUpTo())
 		merged.PromotedEpoch = max(merged.PromotedEpoch, d.GetPromotedEpoch())
+		merged.UnfinishedUpTo = max(merged.UnfinishedUpTo, d.GetUnfinishedUpTo())
 		for table, number := range d.GetDeletedUpTo() {
 			merged.DeletedUpTo[table] = max(merged.DeletedUpTo[table], number)
 		}

@@ -7,8 +7,8 @@ import (
 )
 
 // HeldBackReason explains to an operator why a task was held back.
-const HeldBackReason = "not attempted: a handler that may have run before a restore has started this task after " +
-	"it used Rand, so the receiver may have executed the operation under another key"
+const HeldBackReason = "not attempted: a handler that may have run before a loss of data has started this task, " +
+	"perhaps with a random key, so the receiver may have executed the operation under another key"
 
 // HoldBackTask turns t, a new timer of the given name, into a dead letter if it is that of a task.
 func (tx *Tx) HoldBackTask(name string, t *pb.Timer) {

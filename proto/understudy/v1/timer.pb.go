@@ -39,7 +39,7 @@ type Timer struct {
 	Code     uint32 `protobuf:"varint,7,opt,name=code,proto3" json:"code,omitempty"`
 	// The timer is a dead letter: it fires again only at an operator's request.
 	Dead bool `protobuf:"varint,8,opt,name=dead,proto3" json:"dead,omitempty"`
-	// The group has inherited the timer from one that may have fired it.
+	// The timer may have fired in entries that a restore or a forced recovery has lost.
 	MaybeFired bool `protobuf:"varint,9,opt,name=maybe_fired,json=maybeFired,proto3" json:"maybe_fired,omitempty"`
 	// For how long it was set, in milliseconds and at most 30 s. That is the grace period of a lease
 	// after an outage of unknown length. Every timer has the fields of a lease, because releases may

@@ -150,8 +150,11 @@ type Discarded struct {
 	DeletedUpTo map[string]uint64 `protobuf:"bytes,2,rep,name=deleted_up_to,json=deletedUpTo,proto3" json:"deleted_up_to,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
 	// The last epoch of this group that began with the state of a quarantined replica, or 0.
 	PromotedEpoch uint64 `protobuf:"varint,3,opt,name=promoted_epoch,json=promotedEpoch,proto3" json:"promoted_epoch,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	// The last entry that has survived a forced recovery which may have lost sent calls, or 0. A call or a stream that
+	// began at or before it, and is still open, may have ended in the lost entries. Since protocol 4.
+	UnfinishedUpTo uint64 `protobuf:"varint,4,opt,name=unfinished_up_to,json=unfinishedUpTo,proto3" json:"unfinished_up_to,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *Discarded) Reset() {
@@ -205,6 +208,13 @@ func (x *Discarded) GetPromotedEpoch() uint64 {
 	return 0
 }
 
+func (x *Discarded) GetUnfinishedUpTo() uint64 {
+	if x != nil {
+		return x.UnfinishedUpTo
+	}
+	return 0
+}
+
 var File_understudy_v1_topic_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_topic_proto_rawDesc = "" +
@@ -216,12 +226,13 @@ const file_understudy_v1_topic_proto_rawDesc = "" +
 	"\adeleted\x18\x03 \x01(\x04R\adeleted\"/\n" +
 	"\tTopicJump\x12\x12\n" +
 	"\x04from\x18\x01 \x01(\x04R\x04from\x12\x0e\n" +
-	"\x02to\x18\x02 \x01(\x04R\x02to\"\xdf\x01\n" +
+	"\x02to\x18\x02 \x01(\x04R\x02to\"\x89\x02\n" +
 	"\tDiscarded\x12\x1c\n" +
 	"\n" +
 	"lost_up_to\x18\x01 \x01(\x04R\blostUpTo\x12M\n" +
 	"\rdeleted_up_to\x18\x02 \x03(\v2).understudy.v1.Discarded.DeletedUpToEntryR\vdeletedUpTo\x12%\n" +
-	"\x0epromoted_epoch\x18\x03 \x01(\x04R\rpromotedEpoch\x1a>\n" +
+	"\x0epromoted_epoch\x18\x03 \x01(\x04R\rpromotedEpoch\x12(\n" +
+	"\x10unfinished_up_to\x18\x04 \x01(\x04R\x0eunfinishedUpTo\x1a>\n" +
 	"\x10DeletedUpToEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01BGZEgithub.com/understudy-rpc/understudy/proto/understudy/v1;understudyv1b\x06proto3"

@@ -194,6 +194,18 @@ func (c *Caller) RetireSessions() {
 	c.dropRetired()
 }
 
+// ActiveSessions returns the nonces of the sessions that are not retired.
+func (c *Caller) ActiveSessions() (nonces [][]byte) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, s := range c.sessions {
+		if !s.retired {
+			nonces = append(nonces, s.Nonce[:])
+		}
+	}
+	return nonces
+}
+
 // Snapshot returns the state. Replicas that have executed the same entries return equal messages.
 func (c *Caller) Snapshot() *pb.CallerUpdate {
 	c.mu.Lock()

@@ -174,22 +174,11 @@ func (s *Sender) call(
 
 	// A one-way call is not sent now. Its result is the row that the turn adds to the outbox.
 	if plan.OneWay != nil {
-		value, err := s.EncodeOneWay(plan.OneWay, info)
+		value, err := EncodeCall(plan.OneWay)
 		return turn.EffectResult{Message: value, OneWay: err == nil, NoEffect: true}, err // a rollback discards it
 	}
 
 	return s.sendTicketed(ctx, id, e, info, grant{})
-}
-
-// EncodeOneWay returns the value of the row for a handler's one-way call.
-func (s *Sender) EncodeOneWay(call *pb.OneWayCall, info turn.EffectInfo) ([]byte, error) {
-	value, err := EncodeCall(call)
-	if err == nil && info.Inherited {
-		// This group was restored from a lost one, which may have sent the call. Store it as a dead
-		// letter, so that an operator decides.
-		value = EncodeDead(call, codes.Unknown)
-	}
-	return value, err
 }
 
 // Plan decides how to make a call. If necessary, it connects to learn the callee's method options.

@@ -275,7 +275,8 @@ func (c *campaign) elect() (*electionResult, error) {
 	// first. The election invalidates the watermark, so after a crash nothing else would show that
 	// writes were lost.
 	if in.acceptedStale.Load() && in.m.IsRecovering() {
-		if err := in.acceptLoss(c.ctx, view.Epoch, view.Epoch+1); err != nil {
+		loss := record.AcceptLoss{Before: view.Epoch + 1, CallsLost: true}
+		if err := in.acceptLoss(c.ctx, view.Epoch, loss); err != nil {
 			return nil, c.pause(err)
 		}
 	}

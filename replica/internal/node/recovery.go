@@ -215,11 +215,11 @@ func (in *incarnation) forceRecover(ctx context.Context, req *pb.ForceRecoverReq
 	return missing, err
 }
 
-// acceptLoss marks the recovery as forced, and voids the proofs of entries that were ordered before
-// the epoch before. See configure for epoch and for errors.
-func (in *incarnation) acceptLoss(ctx context.Context, epoch, before uint64) error {
-	return in.configure(ctx, epoch, record.AcceptLoss(before), func(g election.Group) bool {
-		return g.Forced && g.LossAcceptedBefore >= before
+// acceptLoss marks the recovery as forced, and voids the proofs of the lost entries. See configure
+// for epoch and for errors.
+func (in *incarnation) acceptLoss(ctx context.Context, epoch uint64, loss record.AcceptLoss) error {
+	return in.configure(ctx, epoch, loss, func(g election.Group) bool {
+		return g.Forced && g.LossAcceptedBefore >= loss.Before && (g.CallsLost || !loss.CallsLost)
 	})
 }
 

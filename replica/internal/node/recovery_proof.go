@@ -82,9 +82,10 @@ func (in *incarnation) acceptMissing(ctx context.Context, r lifecycle.Rollback) 
 	if action == lifecycle.Proceed {
 		return errors.New("replica: force recovery: this replica has not rejected its journal as stale")
 	}
-	in.m.MarkForced()
+
 	// The proof is from a later epoch only if the store was rolled back too.
-	if err := in.acceptLoss(ctx, r.Epoch, max(r.Epoch, proof.Epoch+1)); err != nil {
+	loss := record.AcceptLoss{Before: max(r.Epoch, proof.Epoch+1), CallsLost: in.m.MarkForced(true)}
+	if err := in.acceptLoss(ctx, r.Epoch, loss); err != nil {
 		return err
 	}
 	in.log.Warn("operator forced recovery from a stale journal; later writes are lost")

@@ -7,6 +7,7 @@ import (
 	"io"
 
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/election/record"
 	"github.com/understudy-rpc/understudy/internal/logs"
 	"github.com/understudy-rpc/understudy/orderstate"
 	"github.com/understudy-rpc/understudy/replica/internal/core/member"
@@ -111,8 +112,8 @@ func (to *takeover) act(w lifecycle.PeerWait, cause error) (next election.Member
 		case lifecycle.Force:
 			// An operator has given up the peer's writes. Record that before continuing without
 			// them, because a successor must know of the loss too.
-			to.in.m.MarkForced()
-			w.Forced = to.in.acceptLoss(to.in.ctx, w.Epoch, w.Epoch) == nil
+			loss := record.AcceptLoss{Before: w.Epoch, CallsLost: to.in.m.MarkForced(false)}
+			w.Forced = to.in.acceptLoss(to.in.ctx, w.Epoch, loss) == nil
 			if !w.Forced {
 				to.in.end(member.ErrDeposed)
 				return election.Member{}

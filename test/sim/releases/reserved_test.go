@@ -197,6 +197,7 @@ func TestNoReplyHasAReservedField(t *testing.T) {
 	}{
 		"plain":        {},
 		"interceptors": {true, []replica.Option{replica.WithoutContextValues()}},
+		"ordinary":     {true, []replica.Option{replica.WithOrdinaryHandlers(), replica.WithoutContextValues()}},
 		"primary-only": {options: []replica.Option{replica.WithPrimaryOnly(service+"Update", service+"Refuse")}},
 	} {
 		t.Run(name, func(t *testing.T) {

@@ -250,7 +250,9 @@ func TestLoggedErrorLacksTheURLOfAFailedRequest(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		g := startArchived(t, journals, store, nil)
+		const ordinary = keyless
+		g := startArchived(t, journals, store, nil,
+			understudytest.ReplicaOptions(replica.WithOrdinaryHandlers(), replica.WithDeterministic(keyed)))
 		rates := dialExternal(t, g.service)
 
 		const link = "see https://help.example/quotes"
@@ -263,7 +265,7 @@ func TestLoggedErrorLacksTheURLOfAFailedRequest(t *testing.T) {
 				return "", rates.Invoke(ctx, keyed, external, new(text))
 			}
 
-			for method, h := range map[string]handler{primaryOnly: fail, keyed: callExternal} {
+			for method, h := range map[string]handler{primaryOnly: fail, ordinary: fail, keyed: callExternal} {
 				_, err := g.call(method, "ann", h)
 				if got := fmt.Sprint(err); !strings.Contains(got, "hooks.example/...") || !strings.Contains(got, link) {
 					t.Errorf("%s, %s: the error %q lacks the host or the link", method, way, got)

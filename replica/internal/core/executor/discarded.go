@@ -18,6 +18,8 @@ import (
 // discardedSection is the replicatedTable with the group's pb.Discarded; see package numbering.
 type discardedSection struct {
 	record atomic.Pointer[pb.Discarded] // replaced in log order, and never modified
+
+	isRestore atomic.Bool // not replicated; see Machine.MarkUnfinished
 }
 
 // Save implements replicatedTable.
@@ -51,7 +53,8 @@ func (m *Machine) LostUpTo(now time.Time) uint64 {
 }
 
 // BootstrapLoss records that a new group replaces one whose events it may lack. It drops that
-// group's promoted epoch, because their epochs are unrelated. The caller must hold the state lock.
+// group's promoted epoch, because their epochs are unrelated, and the mark of its unfinished calls.
+// The caller must hold the state lock.
 func (m *Machine) BootstrapLoss(now time.Time) {
 	m.discarded.record.Store(&pb.Discarded{LostUpTo: m.LostUpTo(now), DeletedUpTo: m.Discarded().GetDeletedUpTo()})
 }

@@ -136,10 +136,10 @@ func (t *Turn) startEffects(l *leader) {
 			continue
 		}
 
-		// The effect may have been performed already: in an earlier epoch, or by a lost group whose
-		// timer this group has inherited.
+		// The effect may have been performed already: in an earlier epoch, or before a loss.
 		a := attempt{t: t, p: p, leader: l, first: t.effects.resultBytes == 0, execution: t.currentExecution()}
-		a.info.Inherited = t.isInherited()
+		a.hold = t.hold()
+		a.info.Inherited = a.hold.IncludesCalls()
 		a.info.Retry = t.fromLog || uint64(t.entry.First) != l.epoch || a.info.Inherited
 
 		ctx, cancel := context.WithCancel(l.ctx)
@@ -155,6 +155,7 @@ type attempt struct {
 	p         *pendingEffect
 	leader    *leader
 	info      turn.EffectInfo
+	hold      wire.Hold
 	first     bool   // the turn has no result yet
 	execution string // the turn's execution at the Guard
 	quota     int    // see EffectLog.EffectQuota
@@ -255,6 +256,9 @@ func (a attempt) perform(ctx context.Context) *pb.EffectResult {
 	res, err := a.leader.sender.Call(ctx, id, a.p.step, a.p.Effect, a.info)
 	if err != nil {
 		return nil
+	}
+	if res.OneWay {
+		res.Message = a.t.m.holdBack(a.hold, res.Message)
 	}
 	return resultToProto(res)
 }

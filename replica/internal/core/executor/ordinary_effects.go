@@ -81,17 +81,16 @@ func (r *ordinaryRun) callGroup(ctx context.Context, env *turn.Turn, e *turn.Eff
 	// The run has no position in the log that could make the call's ID unique.
 	number := env.NextEffect()
 	random := orderstate.OrderInfo{First: orderstate.Epoch(rand.Uint64()), OrderNum: orderstate.OrderNum(rand.Uint64())}
-	info := turn.EffectInfo{ID: turn.EffectID(t.m.group(), random, number), Inherited: r.isInherited}
+	info := turn.EffectInfo{ID: turn.EffectID(t.m.group(), random, number), Inherited: r.hold.IncludesCalls()}
 
-	sender := t.m.sender()
-	switch plan, err := sender.Plan(ctx, e.Call, info); {
+	switch plan, err := t.m.sender().Plan(ctx, e.Call, info); {
 	case err != nil:
 		return res, err
 	case plan.OneWay != nil:
 		// The row counts toward the quota like any other. applyOutcome gives it its position.
-		value, err := sender.EncodeOneWay(plan.OneWay, info)
+		value, err := nested.EncodeCall(plan.OneWay)
 		if err == nil {
-			env.Tx.PutRow(nested.Position{Effect: number}.Row(t.keys, value))
+			env.Tx.PutRow(nested.Position{Effect: number}.Row(t.keys, t.m.holdBack(r.hold, value)))
 		}
 		return res, err
 	case plan != turn.Plan{}:

@@ -10,6 +10,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/understudy-rpc/understudy/internal/tables"
+	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	"github.com/understudy-rpc/understudy/replica/internal/quota"
 	"github.com/understudy-rpc/understudy/replica/internal/state/replies"
@@ -36,11 +37,11 @@ type ordinaryRun struct {
 	goroutines
 
 	// These are constant while the handler runs.
-	t           *Turn
-	ctx         runContext
-	after       orderstate.OrderNum // the last entry when the run began
-	flags       quota.Flags
-	isInherited bool // see Turn.isInherited
+	t     *Turn
+	ctx   runContext
+	after orderstate.OrderNum // the last entry when the run began
+	flags quota.Flags
+	hold  wire.Hold
 
 	mu        sync.Mutex // guards isRunning, and is held while abandon unlocks the turn
 	isRunning bool       // the handler runs on the goroutine of the turn's owner
@@ -92,7 +93,7 @@ func (t *Turn) RunOrdinary(rpc context.Context, i *Invocation) error {
 	}
 	t.prepareEnv(t.caller, r)
 	t.beginTx()
-	r.isInherited = t.isInherited()
+	r.hold = t.hold()
 
 	// The handler may block, and so may the Guard, but neither must delay a checkpoint.
 	t.m.leaveStep(&t.step)

@@ -3,10 +3,8 @@ package executor
 import (
 	"context"
 
-	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
-	"github.com/understudy-rpc/understudy/replica/internal/nested"
 	"github.com/understudy-rpc/understudy/replica/internal/rules/verify"
 )
 
@@ -91,34 +89,6 @@ func (m *Machine) Import(ctx context.Context, h *pb.CheckpointHeader) error {
 	m.Checksums.Use(func(l *verify.ChecksumLog) { l.Reset(protocol.Executed) })
 	m.Digests.reset(protocol.Executed, 0)
 	return nil
-}
-
-// BootstrapRows keeps a new group from repeating the calls that the previous owner of its rows may
-// have made before now, in Unix microseconds. The caller must hold the state lock.
-//
-// A call in the outbox becomes a dead letter unless it has a ticket. A restored group keeps the
-// calls to itself. A shard cannot know whether the others are restored too; see mover.Mover.Adopt.
-// Overdue timers still fire, because their writes are lost and their side effects keep their keys.
-func (m *Machine) BootstrapRows(now int64, restored bool) {
-	for row := range m.rows.All(tables.IsOutboxTable) {
-		// A restored state has both the sender and the receiver of a call to the own service as of
-		// the same moment. Unless the group is a shard, such a call can therefore be delivered.
-		inCut := restored && m.app.IsOwnService(nested.DecodeCall(row.Value).GetTarget())
-		if !inCut || m.app.owned() != nil {
-			row.Value = m.caller.Inherit(row, inCut)
-			_ = m.rows.Apply(row.Writes()) // the table is declared
-		}
-	}
-
-	// Mark the timers that the previous owner may have fired. A TTL has no handler, and so makes no
-	// call.
-	for row := range m.rows.All(func(t string) bool { return tables.IsTimerTable(t) && t != tables.TTLTable }) {
-		if timer := tables.DecodeTimer(row.Value); timer.GetDueUs() <= max(now, m.origin.LastTime) {
-			timer.MaybeFired = true
-			row.Value = tables.EncodeTimer(timer)
-			_ = m.rows.Apply(row.Writes())
-		}
-	}
 }
 
 // Origin returns the protocol state with which this machine bootstraps a group. It is zero unless

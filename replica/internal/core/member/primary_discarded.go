@@ -68,6 +68,20 @@ func (pr *Primary) recordDiscarded() error {
 	return err
 }
 
+// markPendingWork keeps the group from repeating the calls and the tasks of the entries that a
+// forced recovery has lost. It unlocks mu meanwhile.
+func (pr *Primary) markPendingWork() error {
+	m := pr.m
+	now := max(pr.now(), m.Wall().UnixMicro())
+	m.mu.Unlock()
+	err := m.Executor.MarkPendingWork(pr.Ctx, now)
+	m.mu.Lock()
+	if pr.isOver() {
+		return ErrNotPrimary
+	}
+	return err
+}
+
 // beginPromotion suspends the quarantine until the caller calls addPromotions(-1).
 func (pr *Primary) beginPromotion() {
 	m := pr.m

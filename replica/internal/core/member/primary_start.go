@@ -104,6 +104,9 @@ func (pr *Primary) StartServing(ctx context.Context) (first orderstate.OrderNum,
 	if err == nil {
 		err = pr.recordDiscarded() // before suspendSlots, so that AwaitSuspended covers its entry
 	}
+	if err == nil && pr.callsLost && !pr.m.Quarantined() {
+		err = pr.markPendingWork() // likewise
+	}
 	if err == nil && pr.Forced {
 		err = pr.suspendSlots(ctx)
 	}

@@ -21,6 +21,8 @@ type StreamReaper struct {
 	lastCheck    time.Duration
 	aborting     sync.Map // the IDs of the calls whose abort waits for a key
 
+	hasNoUnfinished bool // see executor.Machine.UnfinishedStreams
+
 	// CanceledDue has capacity 1, and signals that TakeCanceled has calls to return.
 	CanceledDue chan struct{}
 	canceled    []orderstate.MessageID
@@ -92,6 +94,18 @@ func (r *StreamReaper) Due() (due StreamAborts) {
 	for s, since := range m.clients.absent {
 		if now-max(since, r.began) > m.Timeouts().OrphanStream() {
 			add(s, m.Executor.RunningStreams(s))
+		}
+	}
+
+	// A forced recovery ends the streams that may have ended in its lost entries. No later stream
+	// is among them, so the search stops for good once it finds none.
+	if !r.hasNoUnfinished {
+		unfinished := m.Executor.UnfinishedStreams()
+		r.hasNoUnfinished = len(unfinished) == 0
+		for _, id := range unfinished {
+			if !slices.Contains(due.Calls, id) {
+				add(id.Session, []orderstate.SeqNum{id.SeqNum})
+			}
 		}
 	}
 

@@ -438,13 +438,22 @@ func (t *Takeover) peerWait(peer election.Member) lifecycle.PeerWait {
 }
 
 // MarkForced records that the takeover in progress, if any, continues only with an operator's
-// consent.
-func (m *State) MarkForced() {
+// consent. isStale is set if the operator has accepted a stale journal. MarkForced reports whether
+// the lost entries may have sent calls; see election.Group.CallsLost.
+func (m *State) MarkForced(isStale bool) (callsLost bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if t := m.takeover(); t != nil {
-		t.forced = true
+	t := m.takeover()
+	if t == nil {
+		return isStale
 	}
+
+	// Without quorum commit, a call leaves only once every in-sync journal has its entry, so an
+	// intact journal lacks none. Decide now, because the consent voids the proof of staleness.
+	mayLackStable := isStale || t.former.mayBeIncomplete() || m.view.Group.HasQuorumCommit()
+	t.forced = true
+	t.callsLost = t.callsLost || mayLackStable
+	return t.callsLost
 }
 
 // BeginAdoption reports whether the takeover still waits for peer, and makes it continue to. It

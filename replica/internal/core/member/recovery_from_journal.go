@@ -49,6 +49,7 @@ func (r *GroupRecovery) Finish(ctx context.Context) (*pb.CheckpointHeader, error
 	if err != nil {
 		return nil, err
 	}
+	m.Executor.MarkUnfinished()
 	if err := r.settle(m.ctx); err != nil {
 		return nil, err
 	}

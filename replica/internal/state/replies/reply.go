@@ -2,6 +2,7 @@ package replies
 
 import (
 	"fmt"
+	"slices"
 	"time"
 
 	spb "google.golang.org/genproto/googleapis/rpc/status"
@@ -79,7 +80,14 @@ func (r *Reply) Err() error {
 // Answers reports whether r is the reply to the given request, which includes its embedded
 // metadata. A reply that was logged without Request answers any request.
 func (r *Reply) Answers(method string, request []byte) bool {
-	return r.Request == idempotency.Hash{} || r.Request == idempotency.Fingerprint(method, request)
+	matches := func(request []byte) bool { return r.Request == idempotency.Fingerprint(method, request) }
+	if (r.Request == idempotency.Hash{}) || matches(request) {
+		return true
+	}
+
+	// After a loss, an outbox resends its calls with a mark. Refusing one that was executed would
+	// make it a dead letter, whose retry would execute it again.
+	return slices.ContainsFunc(wire.WithOtherHolds(request), matches)
 }
 
 // Code returns the status code.

@@ -1,0 +1,229 @@
+package executor
+
+import (
+	"bytes"
+	"context"
+	"iter"
+
+	"google.golang.org/grpc/codes"
+
+	"github.com/understudy-rpc/understudy/internal/format"
+	"github.com/understudy-rpc/understudy/internal/numbering"
+	"github.com/understudy-rpc/understudy/internal/tables"
+	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/orderstate"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/nested"
+)
+
+// Work that is pending when an operator accepts a loss of data may have run already. It runs again,
+// because its writes are lost. But its calls to other services, and the tasks whose keys it may
+// have invented, wait for an operator. Each kind of work has a mark for that:
+//
+//	a timer or a task              Timer.maybe_fired
+//	a call to the own service      a wire.Hold in its metadata
+//	an unfinished call or stream   Discarded.unfinished_up_to
+//
+// The work that such a handler starts has no mark. Nothing records how many steps of a chain were
+// lost, so an endless chain would never deliver another call.
+
+// A Loss describes how a group has come to lack entries.
+type Loss struct {
+	Now int64 // in Unix microseconds; no lost entry is later
+	// Protocol is that of the entries that follow the loss.
+	Protocol uint32
+	// IsRestore is set if the state is from a snapshot or a journal of a lost group. The other
+	// shards may then be restored to the same moment.
+	IsRestore bool
+	// IsReplacement is set if the rows are the leftovers of a replica that has kept running.
+	IsReplacement bool
+}
+
+// BootstrapRows marks the pending work of a new group. The caller must hold the state lock.
+func (m *Machine) BootstrapRows(loss Loss) {
+	for row := range m.markedRows(loss) {
+		_ = m.rows.Apply(row.Writes()) // the table is declared
+	}
+}
+
+// MarkUnfinished marks the open calls and streams of a lost group, before a restore completes them.
+// BootstrapLoss clears the mark.
+func (m *Machine) MarkUnfinished() {
+	m.discarded.isRestore.Store(true)
+	m.discarded.record.Store(numbering.Merge(m.Discarded(), &pb.Discarded{UnfinishedUpTo: uint64(m.Executed())}))
+}
+
+// MarkPendingWork is like BootstrapRows for a primary that does not serve yet, after a forced
+// recovery. It logs the marks, and does not wait for the parked turns. now is Loss.Now.
+func (m *Machine) MarkPendingWork(ctx context.Context, now int64) error {
+	loss := Loss{Now: now, Protocol: m.Protocol()}
+	if loss.Protocol >= format.PendingWorkProtocol {
+		if err := m.MergeDiscarded(ctx, &pb.Discarded{UnfinishedUpTo: uint64(m.Executed())}); err != nil {
+			return err
+		}
+	}
+
+	// A lost entry may have issued tickets. A new call that reused the number of one would receive
+	// that call's reply, and would never be executed.
+	update := &pb.CallerUpdate{Retired: m.caller.ActiveSessions()}
+	flush := func() (err error) {
+		if len(update.GetRetired()) > 0 || len(update.GetWrites()) > 0 {
+			_, err = m.Propose(ctx, &pb.Command{Kind: &pb.Command_Caller{Caller: update}})
+		}
+		update = new(pb.CallerUpdate)
+		return err
+	}
+
+	// A parked turn has read the row of its timer. A joiner would read it again, and diverge.
+	firing := m.firingTimers()
+	for row := range m.markedRows(loss) {
+		if firing[[2]string{row.Table, row.Key}] {
+			continue
+		}
+		update.Writes = append(update.Writes, row.Writes()...)
+		if len(update.GetWrites()) < wire.ChunkSize {
+			continue
+		}
+		if err := flush(); err != nil {
+			return err
+		}
+	}
+	return flush()
+}
+
+// firingTimers returns the table and the key of each timer whose turn is open.
+func (m *Machine) firingTimers() map[[2]string]bool {
+	m.steps.mu.Lock()
+	defer m.steps.mu.Unlock()
+	firing := map[[2]string]bool{}
+	for _, t := range m.steps.open {
+		if t.wake != nil {
+			firing[[2]string{t.wake.GetTable(), string(t.wake.GetKey())}] = true
+		}
+	}
+	return firing
+}
+
+// markedRows yields the rows of the pending work that a loss changes, with their new values.
+func (m *Machine) markedRows(loss Loss) iter.Seq[tables.Row] {
+	// A TTL has no handler, and so makes no call.
+	isWork := func(table string) bool {
+		return tables.IsOutboxTable(table) || (tables.IsTimerTable(table) && table != tables.TTLTable)
+	}
+
+	return func(yield func(tables.Row) bool) {
+		for row := range m.rows.All(isWork) {
+			old := row.Value
+			if tables.IsOutboxTable(row.Table) {
+				row.Value = m.markCall(row, loss)
+			} else {
+				row.Value = m.markTimer(row, loss)
+			}
+			if !bytes.Equal(row.Value, old) && !yield(row) {
+				return
+			}
+		}
+	}
+}
+
+// markCall returns the value of a row of the outbox after a loss. The call becomes a dead letter
+// unless it has a ticket, or its receiver has lost its effect too.
+func (m *Machine) markCall(row tables.Row, loss Loss) []byte {
+	if !m.app.IsOwnService(nested.DecodeCall(row.Value).GetTarget()) {
+		return m.caller.Inherit(row, false)
+	}
+
+	// A shard cannot know what the other shards have lost; see mover.Mover.Adopt.
+	isShard := m.app.owned() != nil
+	hold := wire.HoldForeignCalls
+	if isShard {
+		hold = wire.HoldAllCalls
+	}
+	if loss.Protocol >= format.PendingWorkProtocol {
+		row.Value = nested.WithHold(row.Value, hold)
+	}
+
+	if isShard || loss.IsReplacement {
+		return m.caller.Inherit(row, loss.IsRestore)
+	}
+	return row.Value
+}
+
+// markTimer returns the value of a timer's row after a loss.
+func (m *Machine) markTimer(row tables.Row, loss Loss) []byte {
+	timer := tables.DecodeTimer(row.Value)
+	isOverdue := timer.GetDueUs() <= max(loss.Now, m.origin.LastTime)
+	isTask := m.rows.Catalog().TaskOf(row.Table) != nil // an operator can run a task before it is due
+	if !isOverdue && !isTask {
+		return row.Value
+	}
+	timer.MaybeFired = true
+	return tables.EncodeTimer(timer)
+}
+
+// wasUnfinished reports whether the call or the stream that began at entry k, and is still open,
+// was open at a loss.
+func (m *Machine) wasUnfinished(k orderstate.OrderNum) bool {
+	return k != 0 && uint64(k) <= m.Discarded().GetUnfinishedUpTo()
+}
+
+// UnfinishedStreams returns the running streams that were open at a loss. The primary must abort
+// them, as a restore does, because their tasks would be held back for as long as they run.
+func (m *Machine) UnfinishedStreams() (ids []orderstate.MessageID) {
+	if m.Discarded().GetUnfinishedUpTo() == 0 {
+		return nil
+	}
+	for _, st := range m.streams.all() {
+		if st.isRunning() && m.wasUnfinished(st.openedAt) {
+			ids = append(ids, st.ID)
+		}
+	}
+	return ids
+}
+
+// isMarked reports whether the turn's timer or request has a mark. Unlike hold, it has the same
+// result on every replica, and for the whole turn.
+func (t *Turn) isMarked() bool {
+	hasHold := t.protocol >= format.PendingWorkProtocol && wire.IsMaybeSent(t.caller)
+	return hasHold || t.timer.GetMaybeFired() || t.timer.GetRetriedMaybeFired()
+}
+
+// hold returns which work of the turn's handler must wait for an operator. A forced recovery can
+// change the result while the turn is parked, so only the primary may act on it.
+func (t *Turn) hold() wire.Hold {
+	began := t.entry.OrderNum
+	if t.stream != nil {
+		began = t.stream.openedAt
+	}
+
+	switch {
+	case t.m.discarded.isRestore.Load(): // BootstrapRows will mark the calls to the own service
+		return wire.HoldForeignCalls
+	case t.timer.GetMaybeFired() || t.m.wasUnfinished(began):
+		return wire.HoldAllCalls
+	case t.timer.GetRetriedMaybeFired():
+		return wire.HoldTasks
+	}
+	return wire.HoldOf(t.caller)
+}
+
+// holdBack returns the row's value for a one-way call that a handler makes under hold: value
+// itself, or a dead letter if the call must wait for an operator.
+func (m *Machine) holdBack(hold wire.Hold, value []byte) []byte {
+	if !hold.IncludesCalls() {
+		return value
+	}
+
+	if m.app.IsOwnService(nested.DecodeCall(value).GetTarget()) {
+		if hold == wire.HoldForeignCalls {
+			return value
+		}
+
+		// The loss has erased the call's effect, so the operator will retry it. Its handler may
+		// still have started tasks.
+		if m.Protocol() >= format.PendingWorkProtocol {
+			value = nested.WithHold(value, wire.HoldTasks)
+		}
+	}
+	return nested.EncodeDead(nested.DecodeCall(value), codes.Unknown)
+}
