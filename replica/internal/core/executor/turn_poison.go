@@ -108,7 +108,7 @@ func (t *Turn) enterGuard(execution Execution) (run bool) {
 
 // admitRun is like admit for the run of an ordinary handler. A run that kills the process leaves no
 // entry to skip, so the outcome records the decision. A client gives up on such a call by itself,
-// but a timer or an outbox would kill every successor.
+// but a timer, or the group's own outbox, would kill every successor.
 func (t *Turn) admitRun() bool {
 	var execution Execution
 	switch {
