@@ -368,7 +368,12 @@ func (b *Backup) present(o OrderInfo) bool {
 	if !o.Kind.HasMessage() {
 		return true
 	}
+
+	// The client's copy of a request lacks the outcome, so the backup would run the handler itself.
 	m, ok := b.h.messages.held[o.Message()]
+	if o.HasOutcome && without(r21Digest) {
+		return ok
+	}
 	return ok && m.Digest == o.Digest
 }
 

@@ -45,6 +45,7 @@ const (
 	r15Superseded    rule = "R15 stable passive checkpoint: superseded checkpoints are rejected"
 	r11Forwarded     rule = "R11 session tracking: replies wait for stable forwarded requests"
 	r21Replies       rule = "R21 outcome: below Stable, replies wait for stable outcomes"
+	r21Digest        rule = "R21 outcome: a client's copy does not replace the outcome"
 	r18              rule = "R18 read index: a read needs a round that began after it arrived"
 	n2Replies        rule = "N2 output commit: replies wait for stable effect results"
 )

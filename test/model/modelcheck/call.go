@@ -38,7 +38,7 @@ func (w *world) usesRelay(j int8) bool { return int(j) < w.scope.Relayed }
 // relayedMessages returns the requests among the given entries that primary i must relay.
 func (w *world) relayedMessages(i int8, order run) (list []message) {
 	for _, o := range order.Entries {
-		if o.Kind != orderstate.Request || !w.usesRelay(sourceOf(o.Session)) || without(r17) {
+		if o.Kind != orderstate.Request || o.HasOutcome || !w.usesRelay(sourceOf(o.Session)) || without(r17) {
 			continue
 		}
 		if m, ok := w.replicas[i].history().Lookup(o.Message()); ok {
@@ -108,7 +108,7 @@ func (w *world) serve(j int8, i int) {
 	}
 	r.primary.Receive(sessionOf(j), p.k, envelopes)
 	m := p.list[0]
-	o, v, changes := r.primary.Order(m, w.clock(to))
+	o, v, changes := w.order(to, m)
 	switch v {
 	case orderstate.Fresh:
 		r.executed = append(r.executed, w.executeTurn(newTurn(orderstate.Ordered{OrderInfo: o})))
@@ -128,6 +128,9 @@ func (w *world) serve(j int8, i int) {
 		}
 		w.fail("S%d classified pending call %s as %v", to+1, formatID(m.MessageID), v)
 		return
+	}
+	if logged, ok := r.primary.History().Lookup(m.MessageID); ok { // it may have an outcome
+		m = logged
 	}
 	for _, backup := range r.primary.DetachedAt(m.Session) { // relay to backups that the client cannot reach
 		w.send(to, replicaNumber(backup), &packet{kind: push, epoch: p.epoch, list: []message{m}})
@@ -340,7 +343,7 @@ func (w *world) null(i int8) {
 	r := w.r(i)
 	order := r.primary.Null()
 	w.logf("S%d sends order entries %s to its backups", i+1, formatRun(order))
-	w.multicast(i, order, w.relayedMessages(i, order))
+	w.multicast(i, order, append(w.relayedMessages(i, order), w.outcomes(i, order)...))
 }
 
 // multicast sends entries and messages to the required set.

@@ -88,6 +88,8 @@ var detected = [][2]string{
 	{"D12 quorum commit: a joiner is no third replica", "quorumjoin"},
 	{"D12 quorum commit: an eviction waits for the slow backup", "quorumevict"},
 	{"R18 read index: a read needs a round that began after it arrived", "readrounds"},
+	{"R21 outcome: below Stable, replies wait for stable outcomes", "outcome"},
+	{"R21 outcome: a client's copy does not replace the outcome", "outcomestable"},
 	{"R12.2 takeover wait: all in-sync peers must respond", "again"},
 	{"R12.2 takeover wait: all attached sessions must respond", "takeover3"},
 	{"R12.2 takeover wait: senders of missing messages must respond", "detached2"},

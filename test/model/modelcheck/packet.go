@@ -100,8 +100,12 @@ func (p *packet) appendTo(b []byte) []byte {
 func appendRun(b []byte, r run) []byte {
 	b = appendInts(b, uint64(r.Epoch), uint64(r.EpochFirst), uint64(r.First), uint64(r.Count))
 	for _, o := range r.Entries {
+		var hasOutcome uint64
+		if o.HasOutcome {
+			hasOutcome = 1
+		}
 		b = appendInts(b, uint64(o.SeqNum), uint64(o.Session), uint64(o.Kind), uint64(o.First), uint64(o.Time),
-			o.Digest)
+			o.Digest, hasOutcome)
 	}
 	return b
 }
@@ -124,6 +128,7 @@ func unseal(a orderstate.Announcement) run {
 		r.Entries = append(r.Entries, orderstate.OrderInfo{
 			OrderNum: r.First + orderNum(i), SeqNum: seqNum(next()), Session: session(next()),
 			Kind: orderstate.Kind(next()), First: epoch(next()), Time: int64(next()), Digest: next(),
+			HasOutcome: next() != 0,
 		})
 	}
 	return r

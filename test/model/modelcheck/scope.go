@@ -40,6 +40,11 @@ type Scope struct {
 	// Rounds models the messages of that session's read rounds, and lets no other client read.
 	// Otherwise the primary learns the epochs of its backups instantly.
 	Rounds bool
+	// Ordinary is the number of clients, from the first, whose calls have ordinary handlers.
+	Ordinary int
+	// Rollout makes those handlers deterministic at the primaries of even epochs, as while a release
+	// adds or removes the option.
+	Rollout bool
 	// Passive is the number of replicas, from the last, that do not execute as backups.
 	Passive int
 	// Chat makes each client's calls the inputs of one streaming call.

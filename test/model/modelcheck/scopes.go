@@ -280,6 +280,53 @@ var Scopes = []Scope{
 		Faults: Faults{Crashes: 1}, Bound: 1e6,
 	},
 	{
+		Name: "outcome", Description: "a reply depends on an outcome that only the crashed primary had",
+		Level: Reflected, Replicas: 2, Sources: 2, Calls: [2]int{1, 1}, Outstanding: 1, Max: 8, Epochs: 2, Ordinary: 1,
+		Faults: Faults{Crashes: 1, Resets: 1},
+	},
+	{
+		Name: "outcomedetached", Description: "a client with outcomes is partitioned from a backup",
+		Level: Reflected, Replicas: 2, Sources: 1, Calls: [2]int{2}, Outstanding: 2, Max: 8, Epochs: 2, Ordinary: 1,
+		Attaching: true,
+		Faults:    Faults{Crashes: 1, Partitions: 1},
+	},
+	{
+		Name: "outcomedirect", Description: "two takeovers at Direct, each of which may run the handler again",
+		Level: Direct, Replicas: 3, Sources: 1, Calls: [2]int{1}, Outstanding: 1, Epochs: 3, Ordinary: 1,
+		Faults: Faults{Crashes: 2, ClientCrashes: 1, Resets: 1},
+	},
+	{
+		Name: "outcomestable", Description: "two crashes at Stable, where no reply waits for an outcome",
+		Level: Stable, Replicas: 3, Sources: 1, Calls: [2]int{1}, Outstanding: 1, Epochs: 3, Ordinary: 1,
+		Faults: Faults{Crashes: 2, Resets: 1},
+	},
+	{
+		Name: "outcomestable2", Description: "a deterministic call follows an outcome at Stable",
+		Level: Stable, Replicas: 2, Sources: 2, Calls: [2]int{1, 1}, Outstanding: 1, Epochs: 2, Ordinary: 1,
+		Faults: Faults{Crashes: 1, ClientCrashes: 1, Resets: 1},
+	},
+	{
+		Name: "outcomeold", Description: "a deposed primary and its successor each run the handler",
+		Level: Stable, Replicas: 3, Sources: 1, Calls: [2]int{1}, Outstanding: 1, Epochs: 2, Ordinary: 1,
+		Faults: Faults{Depositions: 1, Resets: 1},
+	},
+	{
+		Name: "outcomerollout", Description: "the handler is ordinary at only some of the primaries",
+		Level: Direct, Replicas: 3, Sources: 1, Calls: [2]int{1}, Outstanding: 1, Epochs: 3, Ordinary: 1, Rollout: true,
+		Faults: Faults{Crashes: 2, Resets: 1},
+	},
+	{
+		Name: "outcomeraise", Description: "a handover raises the level to Stable between two outcomes",
+		Level: Reflected, Replicas: 2, Sources: 1, Calls: [2]int{2}, Outstanding: 2, Max: 8, Epochs: 3, Ordinary: 1,
+		Raises: true,
+		Faults: Faults{Crashes: 1, Handovers: 1},
+	},
+	{
+		Name: "outcomepower", Description: "all replicas restart from journals that may lack an outcome",
+		Level: Stable, Replicas: 2, Sources: 1, Calls: [2]int{1}, Outstanding: 1, Epochs: 3, Ordinary: 1, Disks: true,
+		Faults: Faults{Crashes: 2, Restarts: 2}, Bound: 1e6,
+	},
+	{
 		Name: "passive", Description: "a passive backup pulls an unstable checkpoint, and the primary crashes",
 		Level: Reflected, Replicas: 3, Sources: 1, Calls: [2]int{1}, Outstanding: 1, Max: 8, Epochs: 2, Passive: 1,
 		Faults: Faults{Crashes: 1, ClientCrashes: 1, Pulls: 1},

@@ -269,6 +269,7 @@ func (w *world) completeTakeover(i int8) {
 		return
 	}
 	w.logf("S%d: epoch %d starts at %d", i+1, p.Epoch(), p.First())
+	w.setLevel(p)
 	w.execute(r, tail)
 	r.primary = p
 	r.takeover = nil

@@ -270,6 +270,7 @@ func (u *universe) bootstrap() *world {
 	}
 	p, err := orderstate.NewPrimary(newHistory(), 1, 0, members[1:], scope.Max)
 	must(err)
+	w.setLevel(p)
 	for j := range int8(scope.sessions()) {
 		nonce := orderstate.Nonce{byte(j + 1)}
 		if w.isForwarding(int8(j)) {
