@@ -34,6 +34,7 @@ func TestServeRefusesInterceptorsWhoseValuesAHandlerLacks(t *testing.T) {
 		r.RegisterService(&testservice.RoomDesc, room)
 		return room
 	}}
+	ordinary := replica.WithOrdinaryHandlers()
 	unary := grpc.ChainUnaryInterceptor(passCall)
 	stream := grpc.ChainStreamInterceptor(passStream)
 
@@ -46,6 +47,8 @@ func TestServeRefusesInterceptorsWhoseValuesAHandlerLacks(t *testing.T) {
 		"before the chain": {with(), grpc.UnaryInterceptor(passCall), tellerPath + "Add"},
 		"primary-only":     {with(replica.WithPrimaryOnly("understudytest.Teller")), unary, tellerPath + "Add"},
 		"ordered stream":   {streams, stream, "/test.Room/Statement (and 2 more)"},
+		"exempt":           {with(ordinary, replica.WithDeterministic(tellerPath+"Put")), unary, tellerPath + "Put would"},
+		"ordinary":         {with(ordinary), unary, ""},
 		"confirmed":        {with(replica.WithoutContextValues()), unary, ""},
 		"no interceptor":   {with(), grpc.EmptyServerOption{}, ""},
 		"replicated":       {with(replica.WithReplicatedUnaryInterceptor(passCall)), grpc.EmptyServerOption{}, ""},

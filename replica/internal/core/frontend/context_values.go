@@ -35,7 +35,7 @@ func (s *Server) checkContextValues() error {
 	}
 	return fmt.Errorf("replica: the server has interceptors, but the handler of %s would lack their context values, "+
 		"such as the authenticated user; %s, or confirm with replica.WithoutContextValues that it needs none",
-		methods, contextRemedy(affected[0]))
+		methods, s.contextRemedy(affected[0]))
 }
 
 // isChainKnown reports whether Check has found a chain for m's kind of call. Without one, either
@@ -48,12 +48,14 @@ func (s *Server) isChainKnown(m *executor.Method) bool {
 }
 
 // contextRemedy says how the handler of m can learn what the interceptors know.
-func contextRemedy(m *executor.Method) string {
+func (s *Server) contextRemedy(m *executor.Method) string {
 	switch {
 	case m.IsStreaming():
 		return "replica.WithOrdinaryHandlers does not cover an ordered stream, so move its writes to a unary method"
 	case m.PrimaryOnly:
 		return "use replica.WithOrdinaryHandlers instead of declaring it primary-only"
+	case s.app.Ordinary.IsEnabled:
+		return "let replica.WithOrdinaryHandlers cover it instead of naming it in replica.WithDeterministic"
 	default:
 		return "make it ordinary with replica.WithOrdinaryHandlers"
 	}
