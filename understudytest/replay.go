@@ -33,9 +33,9 @@ import (
 //
 // Replay blocks each Send that a full window could block, up to 100 in one turn.
 //
-// It checks only the code that runs before calls returns, and no live reads. Cover every method and
-// its error paths, and sleep in calls until the timers have fired. Put many keys in each map, so
-// that a dependency on iteration order shows.
+// It checks only the code that runs before calls returns, and neither live reads nor ordinary
+// handlers. Cover every method and its error paths, and sleep in calls until the timers have fired.
+// Put many keys in each map, so that a dependency on iteration order shows.
 //
 // Replay creates its own synctest bubble and passes opts to [New].
 func Replay[R Register](

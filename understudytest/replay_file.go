@@ -31,6 +31,9 @@ import (
 // file lacks the result of a side effect or nested call, its handler waits until the loop ends, and
 // then receives an error. A call that an operator has skipped is skipped. Reads are not in the log.
 //
+// An ordinary handler does not run either. Its step has the request, the reply and the writes of
+// the original run, whatever the handler would compute now.
+//
 // The first entry whose reply, status code, stream messages or rows differ from the original ones
 // fails the test, unless [ExpectDifference] names it. The loop continues. ReplayFile also logs how
 // many entries were [Step.Unverified]. It ends the test if the file is damaged or has no entries,

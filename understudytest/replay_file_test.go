@@ -81,6 +81,7 @@ type shop struct {
 	// These fields select a release.
 	checksStock bool
 	migrates    bool
+	isOrdinary  bool
 	effects     int           // of Buy
 	pause       time.Duration // in each change
 }
@@ -118,6 +119,9 @@ func (s *shop) tables() []understudy.Declaration {
 
 func (s *shop) options() []understudytest.Option {
 	opts := []replica.Option{replica.WithPrimaryOnly("/test.Shop/Count"), replica.WithCallees(s.self)}
+	if s.isOrdinary {
+		opts = append(opts, replica.WithOrdinaryHandlers())
+	}
 	for _, m := range shopDesc.Methods {
 		opts = append(opts, replica.WithKey("/test.Shop/"+m.MethodName, "value"))
 	}
@@ -200,7 +204,7 @@ type recording struct {
 }
 
 // recordShop calls the given methods for apples. The action "migrate" restarts the shop with a
-// migration.
+// migration, and "ordinary" with ordinary handlers.
 func recordShop(t *testing.T, actions ...string) (r recording) {
 	synctest.Test(t, func(t *testing.T) {
 		s := &shop{effects: 1}
@@ -223,9 +227,10 @@ func recordShop(t *testing.T, actions ...string) (r recording) {
 		start()
 		conn := c.Dial("client")
 		for _, action := range actions {
-			if action == "migrate" {
+			if action == "migrate" || action == "ordinary" {
 				c.Kill(0)
-				s.migrates = true
+				s.migrates = s.migrates || action == "migrate"
+				s.isOrdinary = s.isOrdinary || action == "ordinary"
 				start()
 			} else if err := callShop(t.Context(), conn, action); err != nil && action != "Hang" {
 				t.Fatalf("%s: %v", action, err)
@@ -345,6 +350,27 @@ func TestReplayFileShowsEachKindOfEntryAndPerformsNothing(t *testing.T) {
 			t.Errorf("the replay ran %d side effects, primary-only handlers or conversions", n)
 		}
 	})
+}
+
+func TestReplayFileShowsOutcomesWithoutRunningTheirHandlers(t *testing.T) {
+	path := recordShop(t, "ordinary", "Sell", "Order").save(t)
+
+	s := newShop(t)
+	s.checksStock = true // it would refuse the sale
+	var got []string
+	for step := range understudytest.ReplayFile(t, path, s.register, s.options()...) {
+		if len(step.Writes) > 0 && step.Method != "" {
+			request, _ := step.Request.(*item)
+			reply, _ := step.Reply.(*count)
+			got = append(got, fmt.Sprint(step.Method, step.Keys, " ", request.GetValue(), " ", reply.GetValue()))
+		}
+	}
+
+	want := []string{"/test.Shop/Sell[apples] apples -1", "/test.Shop/Order[apples] apples 0",
+		"understudy.timer.delivery[apples]  0", "/test.Shop/Deliver[apples] apples 0"}
+	if !slices.Equal(got, want) {
+		t.Errorf("got the steps %q, want %q", got, want)
+	}
 }
 
 // transcript records what ReplayFile reports.

@@ -188,6 +188,27 @@ func TestLogFiltersCalls(t *testing.T) {
 	e.want(exitFailed, `no timeline "x"`, "log depot ARCHIVE --timeline x")
 }
 
+func TestLogAndRestoreDecodeOutcomes(t *testing.T) {
+	t.Parallel()
+	e := newArchiveEnv(t)
+	stop := e.start(replica.WithOrdinaryHandlers())
+	e.await(restorable, "snapshot status ARCHIVE")
+	e.add("ada", 1)
+	e.add("bob", 2)
+	bad := e.add("ada", 10)
+	stop()
+
+	e.want(exitOK, `"kind":"call","method":"/test.Depot/Add","keys":\["bob"\],"metadata":{"cookie":\["secret"\]},`+
+		`"request":{"number":2,"name":"bob"}}\n$`, "log depot ARCHIVE --key bob --metadata -o json")
+
+	// The outcomes restore the rows, although this release would compute others.
+	e.service.offset = 1000
+	e.want(exitOK, "", fmt.Sprint("snapshot save depot FILE --from ARCHIVE --before ", bad.Entry))
+	e.start(replica.WithOrdinaryHandlers())
+	e.want(exitOK, "r is the primary", e.restoreCommand())
+	e.want(exitOK, `{"number":1}`, "get depot items ada")
+}
+
 func TestRestoreFromTheArchiveCanBeUndone(t *testing.T) {
 	t.Parallel()
 	e := newArchiveEnv(t)

@@ -125,6 +125,9 @@ func (streams openStreams) describe(logged *logEntry) Entry {
 func (streams openStreams) describeRequest(e *Entry, logged *logEntry) {
 	e.Method = logged.message.GetMethod()
 	e.Message = logged.message.GetMessage()
+	if logged.HasOutcome { // an ordinary handler has run, and its outcome embeds the request
+		e.Message = lastField(e.Message, outcomeRequestField)
+	}
 
 	input, message, err := wire.ParseInput(e.Message)
 	if err != nil {

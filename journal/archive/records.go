@@ -210,6 +210,8 @@ const (
 	runFirstField        = 3
 	runCountField        = 4
 
+	outcomeRequestField = 1
+
 	commandShardField      = 4
 	shardSlotsField        = 1
 	commandRowsField       = 6
