@@ -106,6 +106,9 @@ const (
 	// skipMargin is the time before a timer that Advance does not skip. It exceeds the interval at
 	// which a primary reads its clock, so that the timer fires on time.
 	skipMargin = 150 * time.Millisecond
+	// maxOrdinarySleep is the longest time of which Advance skips nothing if handlers are ordinary.
+	// An hour takes about a second of CPU time, so a month would take too long.
+	maxOrdinarySleep = time.Hour
 )
 
 // Advance lets d pass, for this unit and those that are [Beside] it. Meanwhile timers fire at their
@@ -123,12 +126,17 @@ const (
 // Skipped time passes for understudy.Now, but not for package time, and hence not for your fakes,
 // deadlines, understudy.RetryOnChange, live reads and a [Cluster] that is no unit. For those, and
 // for a side effect that takes more than a minute, call time.Sleep(d) and then Advance(0).
+//
+// Ordinary handlers may read time.Now. With [OrdinaryHandlers], Advance therefore sleeps through
+// any d of up to an hour. A longer one makes time.Now fall behind, so that a timer which is set by
+// that clock fires early, and Advance says so in the test's log. To test days or months, let the
+// handlers read understudy.Now.
 func (u *Unit) Advance(d time.Duration) error {
 	s := u.Cluster.units
 	s.commit()
 
 	end := s.now().Add(d)
-	s.sleep(min(d, settleTime))
+	s.sleep(u.timeToSleep(d))
 	for s.now().Before(end) {
 		s.settle(end)
 		s.goToNextStop(end)
@@ -139,6 +147,20 @@ func (u *Unit) Advance(d time.Duration) error {
 		errs = append(errs, unit.failures.take())
 	}
 	return errors.Join(errs...)
+}
+
+// timeToSleep returns the first part of d, which Advance does not skip.
+func (u *Unit) timeToSleep(d time.Duration) time.Duration {
+	isOrdinary := func(u *Unit) bool { return u.hooks.HasOrdinaryHandlers }
+	if !slices.ContainsFunc(u.Cluster.units.all, isOrdinary) {
+		return min(d, settleTime)
+	}
+	if d <= maxOrdinarySleep {
+		return d
+	}
+
+	u.Cluster.t.Logf("understudytest: Advance skips most of %v, which understudy.Now sees, but time.Now does not", d)
+	return settleTime
 }
 
 // units holds the units on one network, which share a wall clock, and what [Retries] needs of that

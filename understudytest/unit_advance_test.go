@@ -272,3 +272,23 @@ func TestAdvanceSkipsTimeWhileACalleeIsDown(t *testing.T) {
 		}
 	})
 }
+
+// A handler sets a timer by time.Now, which must not lag behind the clock that fires timers.
+func TestAdvanceKeepsTheClockOfOrdinaryHandlers(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		fired := 0
+		repeat := func(ctx context.Context, key understudy.Path) error {
+			fired++
+			tick.Set(ctx, key, time.Now().Add(4*time.Minute))
+			return nil
+		}
+		u := understudytest.NewUnit(t, func(grpc.ServiceRegistrar) {}, understudytest.Tables(tick.Handle(repeat)),
+			understudytest.OrdinaryHandlers())
+
+		tick.Set(u.Context(), "a", time.Now())
+		advance(t, u, 10*time.Minute)
+		if fired != 3 {
+			t.Errorf("the timer has fired %d times in 10 minutes, want 3", fired)
+		}
+	})
+}
