@@ -7,5 +7,5 @@ import (
 )
 
 func main() {
-	server.Main("{{.Service}}", replica.Tables(declarations...), register)
+	server.Main("{{.Service}}", replica.Tables(declarations...), register, server.WithOrdinaryHandlers())
 }

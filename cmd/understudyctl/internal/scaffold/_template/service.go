@@ -10,8 +10,8 @@ import (
 	"{{.Path}}/pb"
 )
 
-// Tables hold all of the state. Each replica has its own rows, which a handler reaches through its
-// context.
+// Tables hold all of the state, because a failover loses whatever is in other variables. A handler
+// reaches the rows through its context.
 var counts = understudy.NewTable[*pb.Count]("counts")
 
 // A topic numbers the events of each key. This one keeps the newest 100.
@@ -29,8 +29,9 @@ type greeter struct {
 	pb.UnimplementedGreeterServer
 }
 
-// SayHello runs on every replica, so it must be deterministic: use understudy.Now and
-// understudy.Rand instead of the clock and math/rand. An error rolls back its writes.
+// SayHello is ordinary Go: it may read the clock, create UUIDs and use the values of interceptors.
+// Its writes commit once, and an error rolls them back. After a failover it may run again, so make
+// payments and send mail in an understudy.Task.
 func (greeter) SayHello(ctx context.Context, req *pb.SayHelloRequest) (*pb.SayHelloResponse, error) {
 	key := understudy.Key(req.Name)
 	count, _ := counts.Get(ctx, key) // an empty message if there is no row

@@ -11,10 +11,13 @@ import (
 	"{{.Path}}/pb"
 )
 
+// options match those of main.
+var options = []understudytest.Option{understudytest.Tables(declarations...), understudytest.OrdinaryHandlers()}
+
 // A unit test runs one real replica in this process, in fake time.
 func TestEachNameHasItsOwnCount(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		unit := understudytest.NewUnit(t, register, understudytest.Tables(declarations...))
+		unit := understudytest.NewUnit(t, register, options...)
 		client := pb.NewGreeterClient(unit.Dial("client"))
 
 		wantHello(t.Context(), t, client, "Ada", "Hello Ada, greeting 1")
@@ -26,7 +29,7 @@ func TestEachNameHasItsOwnCount(t *testing.T) {
 // A failover test runs three replicas, on a simulated network.
 func TestCountAndStreamSurviveFailover(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		cluster := understudytest.New(t, 3, register, understudytest.Tables(declarations...))
+		cluster := understudytest.New(t, 3, register, options...)
 		client := pb.NewGreeterClient(cluster.Dial("client"))
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
