@@ -35,6 +35,7 @@ func TestServeRefusesInterceptorsWhoseValuesAHandlerLacks(t *testing.T) {
 		return room
 	}}
 	ordinary := replica.WithOrdinaryHandlers()
+	exemptPut := replica.WithDeterministic(tellerPath + "Put")
 	unary := grpc.ChainUnaryInterceptor(passCall)
 	stream := grpc.ChainStreamInterceptor(passStream)
 
@@ -47,7 +48,7 @@ func TestServeRefusesInterceptorsWhoseValuesAHandlerLacks(t *testing.T) {
 		"before the chain": {with(), grpc.UnaryInterceptor(passCall), tellerPath + "Add"},
 		"primary-only":     {with(replica.WithPrimaryOnly("understudytest.Teller")), unary, tellerPath + "Add"},
 		"ordered stream":   {streams, stream, "/test.Room/Statement (and 2 more)"},
-		"exempt":           {with(ordinary, replica.WithDeterministic(tellerPath+"Put")), unary, tellerPath + "Put would"},
+		"exempt":           {with(ordinary, exemptPut), unary, tellerPath + "Put would"},
 		"ordinary":         {with(ordinary), unary, ""},
 		"confirmed":        {with(replica.WithoutContextValues()), unary, ""},
 		"no interceptor":   {with(), grpc.EmptyServerOption{}, ""},
