@@ -87,8 +87,9 @@ func (g *groupCall) Plan(ctx context.Context, info turn.EffectInfo) (p turn.Plan
 	}
 
 	switch o, final := g.to.methodOptions(g.method); {
-	case c.cfg.isUnreplicated(g.method), o.ReadOnly:
-		// These calls are not deduplicated, so they need no ticket.
+	case c.cfg.isUnreplicated(g.method): // it is not deduplicated, so it needs no ticket
+		p.MayWrite = info.IsOrdinary && !options.IsDescribedReadOnly(g.method)
+	case o.ReadOnly: // nor does a read
 	case o.OneWay:
 		// The call goes to the outbox. No handler waits for it, so it cannot form a cycle.
 		p.OneWay, err = g.toOneWay(ctx, info.ID)

@@ -62,6 +62,8 @@ type EffectInfo struct {
 	Track  Tracker // set for a call to another group
 	// Inherited reports that a lost group may have made the call, with a ticket that is lost too.
 	Inherited bool
+	// IsOrdinary is set for a call to another group from an ordinary handler, which may run again.
+	IsOrdinary bool
 	// RefuseKey is set in an ordinary handler, whose side effects have no idempotency key. It fails
 	// the call and exits the calling goroutine.
 	RefuseKey func()

@@ -29,6 +29,7 @@ type NestedCall interface {
 type Plan struct {
 	Tentative   bool           // the callee's method options are unknown; plan again once a channel is open
 	NeedsTicket bool           // the callee must deduplicate the call
+	MayWrite    bool           // an ordinary handler's call is unreplicated, and not known to be a read
 	OneWay      *pb.OneWayCall // if set, add this call to the outbox instead of sending it
 }
 

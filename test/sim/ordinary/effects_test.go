@@ -84,6 +84,10 @@ func TestCallToAnotherGroupMayOnlyRead(t *testing.T) {
 		_, err := front.call(write, "ann", callLedger(write, appendTo("ann", ";debit")))
 		front.wantCode(err, codes.FailedPrecondition)
 		ledger.wantRow("ann", "balance")
+
+		// Nothing would deduplicate this one either. If it were sent, it would be Unimplemented.
+		_, err = front.call(write, "ann", callLedger("/ordinary.Unreplicated/Pay", nil))
+		front.wantCode(err, codes.FailedPrecondition)
 	})
 }
 

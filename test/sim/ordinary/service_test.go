@@ -23,6 +23,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
 	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/replica"
+	"github.com/understudy-rpc/understudy/transport"
 	"github.com/understudy-rpc/understudy/understudytest"
 )
 
@@ -110,18 +111,20 @@ func (s *service) servePost(ctx context.Context, req *text) (*emptypb.Empty, err
 
 // A build describes a release of the service. The zero value has ordinary handlers, and no timers.
 type build struct {
-	version         string
-	isDeterministic bool
-	callsLedger     bool
-	remind          handler // of the timer reminder
-	declared        []understudy.Declaration
-	options         []replica.Option
+	version           string
+	isDeterministic   bool
+	lacksStockClients bool
+	callsLedger       bool
+	remind            handler // of the timer reminder
+	declared          []understudy.Declaration
+	options           []replica.Option
 }
 
 func (b build) release() understudytest.Release {
 	return understudytest.Calling(func(p *understudytest.Process) understudytest.Release {
 		s := &service{version: b.version, host: p.Host}
 		if b.callsLedger {
+			p.ClientOptions = []transport.Option{transport.WithUnreplicated("ordinary.Unreplicated")}
 			s.ledger = p.Dial("ledger")
 		}
 
@@ -129,7 +132,9 @@ func (b build) release() understudytest.Release {
 			Version:  b.version,
 			Register: func(r grpc.ServiceRegistrar) { r.RegisterService(&serviceDesc, s) },
 			Tables:   append([]understudy.Declaration{rows}, b.declared...),
-			Options:  []replica.Option{replica.WithStockClients(), replica.WithPrincipal(replica.Anonymous)},
+		}
+		if !b.lacksStockClients {
+			r.Options = []replica.Option{replica.WithStockClients(), replica.WithPrincipal(replica.Anonymous)}
 		}
 		r.Options = append(r.Options, b.options...)
 		if !b.isDeterministic {

@@ -74,14 +74,17 @@ func (r *ordinaryRun) performWithoutKey(
 }
 
 // callGroup makes a call to another group, if that is a read or a one-way call.
-func (r *ordinaryRun) callGroup(ctx context.Context, env *turn.Turn, e *turn.Effect) (res turn.EffectResult, err error) {
+func (r *ordinaryRun) callGroup(
+	ctx context.Context, env *turn.Turn, e *turn.Effect,
+) (res turn.EffectResult, err error) {
 	t := r.t
 	t.m.app.Callees.Add(e.Call.Callee())
 
 	// The run has no position in the log that could make the call's ID unique.
 	number := env.NextEffect()
 	random := orderstate.OrderInfo{First: orderstate.Epoch(rand.Uint64()), OrderNum: orderstate.OrderNum(rand.Uint64())}
-	info := turn.EffectInfo{ID: turn.EffectID(t.m.group(), random, number), Inherited: r.hold.IncludesCalls()}
+	info := turn.EffectInfo{ID: turn.EffectID(t.m.group(), random, number), Inherited: r.hold.IncludesCalls(),
+		IsOrdinary: true}
 
 	switch plan, err := t.m.sender().Plan(ctx, e.Call, info); {
 	case err != nil:
