@@ -206,3 +206,19 @@ func TestOneWayCallThatTimesOutIsRetriedInItsPlace(t *testing.T) {
 		ledger.wantEqualReplicas()
 	})
 }
+
+func TestOneWayCallThatTimesOutBlocksNoQueueOfAClient(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
+		g := build{}.start(t)
+		slow := func(ctx context.Context) (string, error) {
+			<-ctx.Done()
+			return "", nil
+		}
+		for _, h := range []handler{slow, appendTo("ann", "next")} {
+			g.must(g.conn.Invoke(t.Context(), post, request("ann", h), new(emptypb.Empty)))
+		}
+
+		time.Sleep(15 * time.Second)
+		g.wantRow("ann", "next")
+	})
+}

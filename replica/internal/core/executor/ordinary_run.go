@@ -135,10 +135,10 @@ func (r *ordinaryRun) callHandler(rpc context.Context) error {
 	r.ctx = runContext{rpc: rpc, epoch: t.epoch, env: &t.env, deadline: deadline}
 	defer r.ctx.end()
 
-	// The failure of a timer, or of a call from an outbox, must become an entry even if it is a
-	// panic or a timeout. The timer would otherwise never back off, and the outbox would take the
+	// The failure of a timer or of a one-way call must become an entry even if it is a panic or a
+	// timeout. The timer would otherwise never back off. The sender of the call would take the
 	// missing entry for a rejection, and repeat the call ahead of all its others.
-	ordersEveryFailure := t.wake != nil || t.isMessage
+	ordersEveryFailure := t.wake != nil || t.isMessage || t.method.OneWay
 	ctx := WithCaller(&r.ctx, t.caller)
 	var isComplete bool
 	switch {
