@@ -140,6 +140,20 @@ func TestReleasesThatComputeDifferentResultsServeSideBySide(t *testing.T) {
 	})
 }
 
+func TestRollbackAfterAPowerCutNeedsNoConsent(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
+		g := build{version: "2", remind: appendTo("ann", "timer;")}.start(t)
+		g.write("ann", appendTo("ann", "call;"))
+		g.remindIn("ann", time.Second)
+		time.Sleep(2 * time.Second)
+
+		g.PowerCut(0, 1, 2)
+		g.must(g.Deploy(build{version: "1", remind: appendTo("ann", "another timer;")}.release()))
+		g.wantRow("ann", "call;timer;")
+		g.wantEqualReplicas()
+	})
+}
+
 func TestRollingUpgradesAddAndRemoveTheOption(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		deterministic := build{isDeterministic: true, version: "1"}

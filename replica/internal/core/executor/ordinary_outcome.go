@@ -128,3 +128,34 @@ func (t *Turn) applyOutcome() {
 	*t.reply = *reply
 	t.commit(tables.AddPosition(o.GetWrites(), uint64(t.entry.OrderNum), t.outboxRow))
 }
+
+// MayRunHandler reports whether a replica may run a handler for the entry o of h, and so could get
+// another result in another release.
+func (a *App) MayRunHandler(o orderstate.OrderInfo, h *orderstate.History) bool {
+	switch o.Kind {
+	case orderstate.Request:
+		return !o.HasOutcome
+	case orderstate.Command:
+		if msg, ok := h.Lookup(o.Message()); !ok || startsOrContinuesHandler(msg.Body.(*wire.Body).Payload) {
+			return true
+		}
+	}
+
+	// The other entries can wake or end an ordered stream.
+	for m := range a.AllMethods() {
+		if m.IsStreaming() && !m.ReadOnly {
+			return true
+		}
+	}
+	return false
+}
+
+// startsOrContinuesHandler reports whether an encoded command is for a handler that every replica
+// runs.
+func startsOrContinuesHandler(encoded []byte) bool {
+	if kind := PeekCommand(encoded); kind.GetWake() == nil {
+		return kind.GetResult() != nil
+	}
+	wake := decodeCommand(encoded).GetWake()
+	return wake.GetOutcome() == nil && wake.GetTable() != tables.TTLTable && wake.GetExtendToUs() == 0
+}

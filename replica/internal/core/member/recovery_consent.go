@@ -1,13 +1,19 @@
 package member
 
 import (
+	"slices"
+
 	"github.com/understudy-rpc/understudy/orderstate"
 	"github.com/understudy-rpc/understudy/replica/internal/rules/verify"
 )
 
-// checkVersion notes whether a replica of another version logged entries that a replay executes.
+// checkVersion notes whether a replica of another version logged entries for which a replay may run
+// a handler. Every version applies the outcome of an ordinary handler in the same way.
 func (rec *Recovery) checkVersion(version string, entries []orderstate.Ordered) {
-	if version != rec.m.version() && len(entries) > 0 && entries[len(entries)-1].OrderNum > rec.past.Executed {
+	mayDiffer := func(o orderstate.Ordered) bool {
+		return o.OrderNum > rec.past.Executed && rec.m.Executor.App().MayRunHandler(o.OrderInfo, rec.backup.History())
+	}
+	if version != rec.m.version() && slices.ContainsFunc(entries, mayDiffer) {
 		rec.otherVersion = &version
 	}
 }
