@@ -166,6 +166,14 @@ var requiredEvents = map[string]event{
 		return removed > format.RecordExpiryStep && removed < format.RecordExpiryStep+20
 	},
 
+	"the outcome of a call":                 hasOutcome("call"),
+	"the outcome of a stock client's call":  hasOutcome("stock"),
+	"the outcome of a timer":                writesKey("a/by an ordinary timer"),
+	"the outcome of done":                   writesKey("a/by an ordinary done"),
+	"the outcome of a call from an outbox":  writesKey("a/by an ordinary receiver"),
+	"a task that an outcome has held back":  holdsBack("a/held by a run"),
+	"an outcome that the quota has refused": refusesLabel("refused run"),
+
 	"a retried timer":        revives((*pb.Timer).GetDead),
 	"a retried one-way call": revives((*pb.OneWayCall).GetDead),
 }
@@ -174,6 +182,19 @@ var requiredEvents = map[string]event{
 func hasLabel(s tracedStep, label string) bool {
 	request, ok := s.Request.(*script)
 	return ok && string(request.GetId()) == label
+}
+
+// hasOutcome matches a labeled call whose handler has observed a deadline, as only an ordinary one
+// can.
+func hasOutcome(label string) event {
+	return func(s tracedStep) bool {
+		reply, ok := s.Reply.(*row)
+		return ok && hasLabel(s, label) && strings.Contains(string(reply.GetData()), interpreterPrefix+"Run true")
+	}
+}
+
+func refusesLabel(label string) event {
+	return func(s tracedStep) bool { return hasLabel(s, label) && failsWith(codes.ResourceExhausted)(s) }
 }
 
 // storesError matches a labeled call whose reply is an error of the library with the given text.
