@@ -16,6 +16,8 @@ import (
 	"testing"
 	"time"
 
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.uber.org/zap"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/metadata"
@@ -23,7 +25,9 @@ import (
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/understudy-rpc/understudy/interceptor"
+	"github.com/understudy-rpc/understudy/internal/format"
 	"github.com/understudy-rpc/understudy/internal/testutil/process"
+	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/test/compat/upgrade/node"
 	"github.com/understudy-rpc/understudy/test/harness/etcdproc"
 )
@@ -34,10 +38,24 @@ var binDir = flag.String("bin", "", "the `directory` with a directory of program
 type build string
 
 const (
-	oldBuild      build = "old"
 	newBuild      build = "new"
 	unfrozenBuild build = "unfrozen" // precedes the frozen formats, and has only cmd/quotes
 )
+
+// buildOf returns the build at which a protocol was frozen.
+func buildOf(protocol uint32) build { return build(fmt.Sprint("protocol", protocol)) }
+
+// previousBuild returns the only earlier build that can run beside the new one.
+func previousBuild() build { return buildOf(wire.Protocol - 1) }
+
+// forEachOldBuild makes t parallel, and runs a subtest with the build of each earlier protocol.
+func forEachOldBuild(t *testing.T, test func(t *testing.T, old build)) {
+	t.Parallel()
+	for protocol := uint32(format.FirstProtocol); protocol < wire.Protocol; protocol++ {
+		old := buildOf(protocol)
+		t.Run(string(old), func(t *testing.T) { test(t, old) })
+	}
+}
 
 const (
 	timeout      = 2 * time.Minute
@@ -143,6 +161,37 @@ func (g *group) start(b build, members ...*member) {
 		m.proc = g.launch(b, m.name, "-name", m.name, "-etcd", g.etcd.Addr(), "-journal", g.path(m.name),
 			"-addr", m.addr, "-peer-addr", m.peerAddr, "-report-addr", m.reportAddr)
 	}
+}
+
+// replace restarts one replica with the given build, and waits until it is in sync.
+func (g *group) replace(m *member, b build) {
+	g.stop(m)
+	g.start(b, m)
+	g.awaitInSync()
+}
+
+// upgradeStopped starts the new build on all replicas, which have run the build old.
+func (g *group) upgradeStopped(old build) {
+	// A replica exits beside the registration of a build that is not adjacent, even after a crash.
+	if old != previousBuild() {
+		g.awaitUnregistered()
+	}
+	g.start(newBuild, g.members...)
+}
+
+func (g *group) awaitUnregistered() {
+	g.t.Helper()
+	etcd, err := clientv3.New(clientv3.Config{Endpoints: []string{g.etcd.Addr()}, Logger: zap.NewNop()})
+	g.must(err)
+	defer etcd.Close()
+
+	g.await(func() error {
+		found, err := etcd.Get(g.t.Context(), "/understudy/"+node.Group+"/replicas/", clientv3.WithPrefix())
+		if err == nil && found.Count > 0 {
+			return fmt.Errorf("%d replicas are still registered", found.Count)
+		}
+		return err
+	})
 }
 
 // stop sends SIGTERM to the replicas at once, and waits until they have exited.

@@ -13,23 +13,20 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/protobuf/types/known/emptypb"
 
+	"github.com/understudy-rpc/understudy/internal/format"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/test/compat/upgrade/node"
 )
 
-// The old build denies a request that embeds the mark of a task. The client stays connected from
-// the start, and must embed the mark exactly from the activation.
+// The old build denies a request that embeds the mark of a task. The client, which has this build,
+// stays connected from the start, and must embed the mark exactly from the activation.
 func TestRollingUpgradeOfAReceiverDeniesNoCallOfATask(t *testing.T) {
+	old, next := buildOf(format.RecordProtocol-1), buildOf(format.RecordProtocol)
 	g := newGroup(t, "payouts", 3)
 	g.flags = append(g.flags, "-receiver", g.dir)
-	g.start(oldBuild, g.members...)
+	g.start(old, g.members...)
 	g.awaitInSync()
 
-	replace := func(m *member, b build) {
-		g.stop(m)
-		g.start(b, m)
-		g.awaitInSync()
-	}
 	handOver := func(to *member) {
 		if primary, _ := g.awaitInSync(); primary != to {
 			g.mustCtl(newBuild, "handover", node.Group, to.name)
@@ -54,11 +51,11 @@ func TestRollingUpgradeOfAReceiverDeniesNoCallOfATask(t *testing.T) {
 	})
 
 	// An old primary follows a new one, whose Welcome is the last that the client has received.
-	replace(g.members[0], newBuild)
+	g.replace(g.members[0], next)
 	handOver(g.members[0])
 	handOver(g.members[1])
-	replace(g.members[2], newBuild)
-	replace(g.members[1], newBuild)
+	g.replace(g.members[2], next)
+	g.replace(g.members[1], next)
 	if bytes := taskKeyBytes(); bytes != 0 {
 		t.Errorf("before the activation, the keys of tasks have %d bytes", bytes)
 	}

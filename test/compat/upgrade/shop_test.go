@@ -44,16 +44,16 @@ type shop struct {
 
 // newShop lets the old build leave a checkpoint in each journal, and as much data again in its log.
 // The replicas keep running.
-func newShop(t *testing.T, replicas int) *shop {
+func newShop(t *testing.T, old build, replicas int) *shop {
 	g := newGroup(t, "payouts", replicas)
 	g.flags = append(g.flags, "-receiver", g.dir)
 	s := &shop{group: g, mirror: newMirror(g), tasks: map[string]node.Kind{}}
 
-	s.start(oldBuild, s.members...)
-	s.mirror.restart(oldBuild)
+	s.start(old, s.members...)
+	s.mirror.restart(old)
 	s.fill("checkpoint", earlyTTL, lateTTL, longTTL)
 	s.stop(s.members...)
-	s.start(oldBuild, s.members...)
+	s.start(old, s.members...)
 	s.fill("log", earlyTTL, lateTTL, longTTL)
 	s.check("written")
 	return s
@@ -203,7 +203,10 @@ func (s *shop) watchEarlyTTLs() {
 
 func (s *shop) activate() {
 	s.t.Helper()
-	s.mustCtl(newBuild, "finalize-upgrade", node.Group)
+	for range max(wire.Protocol-s.status().Protocol, 1) { // each command activates one protocol
+		s.mustCtl(newBuild, "finalize-upgrade", node.Group)
+		s.awaitInSync()
+	}
 	if got := s.status().Protocol; got != wire.Protocol {
 		s.t.Fatalf("the group has protocol %d after finalize-upgrade, want %d", got, wire.Protocol)
 	}

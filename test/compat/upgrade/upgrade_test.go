@@ -19,7 +19,9 @@ import (
 	"github.com/understudy-rpc/understudy/test/compat/upgrade/node"
 )
 
-func TestStoppedGroupOpensWhole(t *testing.T) {
+func TestStoppedGroupOpensWhole(t *testing.T) { forEachOldBuild(t, openStoppedGroup) }
+
+func openStoppedGroup(t *testing.T, old build) {
 	t.Parallel()
 	for name, tt := range map[string]struct {
 		replicas int
@@ -30,9 +32,9 @@ func TestStoppedGroupOpensWhole(t *testing.T) {
 		"one replica":   {1, (*group).kill},
 	} {
 		t.Run(name, func(t *testing.T) {
-			s := newShop(t, tt.replicas)
+			s := newShop(t, old, tt.replicas)
 			tt.end(s.group, s.members...)
-			s.start(newBuild, s.members...)
+			s.upgradeStopped(old)
 			s.check("opened")
 
 			s.watchEarlyTTLs()
@@ -43,15 +45,19 @@ func TestStoppedGroupOpensWhole(t *testing.T) {
 	}
 }
 
-func TestSnapshotRestoresWhole(t *testing.T) {
-	s := newShop(t, 3)
-	s.mustCtl(oldBuild, "snapshot", "save", node.Group, s.path("snapshot"))
+func TestSnapshotRestoresWhole(t *testing.T) { forEachOldBuild(t, restoreSnapshot) }
+
+func restoreSnapshot(t *testing.T, old build) {
+	s := newShop(t, old, 3)
+	s.mustCtl(old, "snapshot", "save", node.Group, s.path("snapshot"))
 	s.writeAndLoseAll()
 	s.restore(s.path("snapshot"))
 }
 
-func TestEarlierPointOfTheArchiveRestoresWhole(t *testing.T) {
-	s := newShop(t, 3)
+func TestEarlierPointOfTheArchiveRestoresWhole(t *testing.T) { forEachOldBuild(t, restoreEarlierPoint) }
+
+func restoreEarlierPoint(t *testing.T, old build) {
+	s := newShop(t, old, 3)
 	_, point := s.awaitInSync()
 	s.writeAndLoseAll()
 	s.mustCtl(newBuild, "snapshot", "save", node.Group, s.path("snapshot"),
@@ -93,22 +99,18 @@ func (s *shop) restore(file string) {
 }
 
 func TestRollingUpgradeWithARollbackKeepsAllData(t *testing.T) {
-	s := newShop(t, 3)
+	old := previousBuild()
+	s := newShop(t, old, 3)
 	first, second := s.members[0], s.members[1]
 	handOver := func(to *member) {
 		if primary, _ := s.awaitInSync(); primary != to {
-			s.mustCtl(oldBuild, "handover", node.Group, to.name)
+			s.mustCtl(old, "handover", node.Group, to.name)
 		}
-	}
-	replace := func(m *member, b build) {
-		s.stop(m)
-		s.start(b, m)
-		s.awaitInSync()
 	}
 
 	s.underLoad("upgrade", func() {
 		handOver(second)
-		replace(first, newBuild)
+		s.replace(first, newBuild)
 		handOver(first)
 	})
 	s.check("a new primary with old backups")
@@ -118,14 +120,14 @@ func TestRollingUpgradeWithARollbackKeepsAllData(t *testing.T) {
 
 	s.underLoad("rollback", func() {
 		s.kill(first)
-		s.start(oldBuild, first)
+		s.start(old, first)
 		s.awaitInSync()
 	})
 	s.check("rolled back")
 
 	s.underLoad("second-upgrade", func() {
 		for _, m := range s.members {
-			replace(m, newBuild)
+			s.replace(m, newBuild)
 		}
 	})
 	s.mirror.restart(newBuild)
@@ -135,7 +137,7 @@ func TestRollingUpgradeWithARollbackKeepsAllData(t *testing.T) {
 	s.activate() // changes nothing more
 
 	s.stop(first)
-	s.start(oldBuild, first)
+	s.start(old, first)
 	s.awaitExit(first)
 	if !strings.Contains(s.log(first.name), "newer version of Understudy") {
 		t.Error("the old build has not refused the activated group")
@@ -162,14 +164,16 @@ func (s *shop) underLoad(name string, f func()) {
 }
 
 // The log can end with a failed attempt, whose checksum is missing.
-func TestCrashAmidTasksQuarantinesNoReplica(t *testing.T) {
+func TestCrashAmidTasksQuarantinesNoReplica(t *testing.T) { forEachOldBuild(t, crashAmidTasks) }
+
+func crashAmidTasks(t *testing.T, old build) {
 	const rounds, callsPerKind = 12, 40
 	g := newGroup(t, "payouts", 1)
 	g.flags = append(g.flags, "-receiver", g.dir)
 	random := rand.New(rand.NewPCG(1, 2))
 
 	for round := range rounds {
-		g.start(oldBuild, g.members...)
+		g.start(old, g.members...)
 		g.awaitInSync()
 
 		ctx, cancel := context.WithCancel(t.Context())
@@ -207,7 +211,7 @@ func TestLogOfAnUnfrozenBuildOpensAfterAGracefulStop(t *testing.T) {
 	}
 	g.kill(g.members...)
 
-	g.start(newBuild, g.members...)
+	g.upgradeStopped(unfrozenBuild)
 	g.await(func() error {
 		for _, m := range g.members {
 			const step = "another version of Understudy; start that build again, stop it gracefully, and then upgrade"
@@ -223,7 +227,7 @@ func TestLogOfAnUnfrozenBuildOpensAfterAGracefulStop(t *testing.T) {
 	g.start(unfrozenBuild, g.members...)
 	g.awaitServing()
 	g.stop(g.members...)
-	g.start(newBuild, g.members...)
+	g.upgradeStopped(unfrozenBuild)
 	g.awaitInSync()
 
 	counts := g.state().Counts

@@ -19,9 +19,10 @@ const (
 // A Kind says what a Request does.
 type Kind string
 
-// The kinds of requests to cmd/payouts. All but Booking start a task.
+// The kinds of requests to cmd/payouts. All but Booking and Counted start a task.
 const (
 	Booking   Kind = "booking"   // writes a row with a TTL
+	Counted   Kind = "counted"   // counts its commits, like the function done of a task
 	Ended     Kind = "ended"     // succeeds, and keeps its key for two days
 	Brief     Kind = "brief"     // succeeds, and keeps its key for BriefKeep
 	Pending   Kind = "pending"   // run blocks until the repair
@@ -29,6 +30,10 @@ const (
 	Dead      Kind = "dead"      // done makes a dead letter until the repair
 	Discarded Kind = "discarded" // like Dead, but the test discards it
 )
+
+// RunSuffix ends the key of a count that has a random value, because an ordinary handler has
+// counted a commit for the rest of that key.
+const RunSuffix = "/run"
 
 // BriefKeep is the time for which a task of the kind Brief keeps its key.
 const BriefKeep = 130 * time.Second

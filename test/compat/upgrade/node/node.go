@@ -41,6 +41,7 @@ var (
 	journalDir = flag.String("journal", "", "the data `directory`")
 	archiveDir = flag.String("archive", "", "the `directory` of the archive")
 	waits      = flag.Bool("no-bootstrap", false, "wait for a restore")
+	hasStock   = flag.Bool("stock-clients", false, "accept stock clients")
 	database   = flag.String("mirror", "", "run as a mirror in the database with this `URL`")
 	accepted   = flag.Uint64("mirror-accept", 0, "the `ID` of a restored group")
 )
@@ -108,6 +109,10 @@ func runReplica(ctx context.Context, kind replica.Kind, register func(grpc.Servi
 		replica.WithPrincipal(replica.Anonymous),
 		replica.WithFailureTimeout(failureTimeout), replica.WithPeerListener(peers, nil, nil),
 		replica.WithLogger(slog.New(slog.NewTextHandler(os.Stderr, nil)))}
+	options = append(options, newestOptions()...)
+	if *hasStock {
+		options = append(options, replica.WithStockClients())
+	}
 	if *waits {
 		options = append(options, replica.WithoutBootstrap())
 	}

@@ -1,0 +1,19 @@
+//go:build !earlier
+
+package node
+
+import (
+	"flag"
+
+	"github.com/understudy-rpc/understudy/replica"
+)
+
+var isOrdinary = flag.Bool("ordinary", false, "use ordinary handlers")
+
+// newestOptions returns the selected options that the earlier builds lack.
+func newestOptions() []replica.Option {
+	if *isOrdinary {
+		return []replica.Option{replica.WithOrdinaryHandlers()}
+	}
+	return nil
+}
