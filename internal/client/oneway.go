@@ -78,7 +78,8 @@ type OneWay struct {
 	call    *call         // nil until the call enters a session
 	wake    chan struct{} // signals that the call may be able to proceed
 
-	retries retryTimer // limits the retries while the call has not been executed
+	retries   retryTimer // limits the retries while the call has not been executed
+	rejection error      // of the last attempt that the primary has had no time or space for
 
 	// tried is closed once this call has requested admission to a session. It first waits for
 	// predecessorTried, so requests are made in queue order however the goroutines are scheduled.

@@ -312,7 +312,7 @@ func (m *Mover) moveBatch(ctx context.Context, l *Layout, b Move, ceded bool) er
 
 	// The source may have the only copy until the installation has succeeded.
 	if len(missing) > 0 {
-		if err := m.install(ctx, b, missing, target.GetInstallToken()); err != nil {
+		if err := m.install(ctx, b, missing, target); err != nil {
 			return err
 		}
 	}
@@ -351,7 +351,8 @@ func (m *Mover) cede(
 	err := m.callExclusive(ctx, b.From, func(ctx context.Context, admin pb.AdminClient) error {
 		resp, err := admin.CedeSlots(ctx,
 			&pb.CedeSlotsRequest{Group: b.From, Slots: slots, To: b.To, ToSchema: target.GetSchema(),
-				ToCallees: target.GetCallees(), ToFreeBytes: target.FreeBytes})
+				ToCallees: target.GetCallees(), ToFreeBytes: target.FreeBytes,
+				ToAnySlotVersions: target.GetAnySlotVersions()})
 		alreadyCeded = resp.GetAlreadyCeded()
 		return err
 	})
@@ -359,8 +360,8 @@ func (m *Mover) cede(
 }
 
 // install makes the target the owner of ceded slots, and updates the map.
-func (m *Mover) install(ctx context.Context, b Move, slots []*pb.Slot, token uint64) error {
-	if err := m.retry(ctx, func() error { return m.transfer(ctx, b, slots, token) }); err != nil {
+func (m *Mover) install(ctx context.Context, b Move, slots []*pb.Slot, target *pb.GetShardResponse) error {
+	if err := m.retry(ctx, func() error { return m.transfer(ctx, b, slots, target) }); err != nil {
 		return fmt.Errorf("copy slots from %s to %s, which are unavailable until a mover completes this: %w",
 			b.From, b.To, err)
 	}
@@ -387,9 +388,10 @@ func (m *Mover) drop(ctx context.Context, group string, slots []*pb.Slot) error 
 }
 
 // transfer makes one attempt to stream the data of slots from the source of a move, which has
-// stopped serving them, to its target. token is the target's fencing token, with which it rejects
+// stopped serving them, to its target. target has the fencing token, with which that group rejects
 // an outdated move.
-func (m *Mover) transfer(ctx context.Context, b Move, slots []*pb.Slot, token uint64) error {
+func (m *Mover) transfer(ctx context.Context, b Move, slots []*pb.Slot, target *pb.GetShardResponse) error {
+	token := target.GetInstallToken()
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 
@@ -402,8 +404,8 @@ func (m *Mover) transfer(ctx context.Context, b Move, slots []*pb.Slot, token ui
 
 	var export pb.Admin_ExportSlotsClient
 	if err := m.attempt(ctx, b.From, func(admin pb.AdminClient) (err error) {
-		export, err = admin.ExportSlots(ctx, &pb.ExportSlotsRequest{Group: b.From, Slots: slots},
-			grpc.MaxCallRecvMsgSize(maxChunkSize))
+		req := &pb.ExportSlotsRequest{Group: b.From, Slots: slots, ToAnySlotVersions: target.GetAnySlotVersions()}
+		export, err = admin.ExportSlots(ctx, req, grpc.MaxCallRecvMsgSize(maxChunkSize))
 		return err
 	}); err != nil {
 		return err

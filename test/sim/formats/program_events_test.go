@@ -142,6 +142,10 @@ var requiredEvents = map[string]event{
 	"a held task":                writes(tables.IsHeldBack),
 	"a held task after a retry":  holdsBack("a/after retried"),
 	"a held task after Env.Read": holdsBack("a/after Env"),
+	"a held task of a message":   holdsBack("a/new tasks hold"),
+	"a held task of a stream":    holdsBack("a/unfinished"),
+	"a marked timer of a stream": marksTimer("a/unfinished now"),
+	"a marked retry of a timer":  marksTimer("t"),
 	"a service's ID":             func(s tracedStep) bool { return s.state.Header.GetServiceId() != 0 },
 
 	// A trace omits these texts, but the size of a record decides when others expire.
@@ -160,6 +164,15 @@ var requiredEvents = map[string]event{
 
 	"a task's record":       hasRecord((*pb.IdempotentCall).GetOfTask),
 	"a task's moved record": hasRecord(func(r *pb.IdempotentCall) bool { return r.GetOfTask() && r.GetImported() }),
+	"a task's record of every slot": hasRecord(func(r *pb.IdempotentCall) bool {
+		return r.GetMethod() != 0 && r.GetSlot() > format.Slots
+	}),
+	"a task's stored bug": func(s tracedStep) bool {
+		return hasLabel(s, "old fail.code Unknown") && len(s.state.Reply.GetTrailer()) > 0
+	},
+	"a task's bug without a record": func(s tracedStep) bool {
+		return hasLabel(s, "new fail.code Unknown") && s.Err != nil && len(s.state.Reply.GetTrailer()) == 0
+	},
 	// Of the edit's 110,000 records, the entry has trimmed a few, and expired one step by number.
 	"a step of expiry": func(s tracedStep) bool {
 		removed := 110_000 - len(s.state.Header.GetIdempotentCalls())
@@ -209,6 +222,14 @@ func holdsBack(key string) event {
 	return hasWrite(func(w replay.Write) bool {
 		timer, ok := w.After.(*pb.Timer)
 		return ok && w.Key == key && tables.IsHeldBack(timer)
+	})
+}
+
+// marksTimer matches a write that marks a timer as pending at a loss.
+func marksTimer(key string) event {
+	return hasWrite(func(w replay.Write) bool {
+		timer, ok := w.After.(*pb.Timer)
+		return ok && w.Key == key && timer.GetMaybeFired()
 	})
 }
 

@@ -122,6 +122,14 @@ func TestBusyGroupKeepsTheKeyOfATask(t *testing.T) {
 			l := startLedger(t)
 			l.wantChargedOnce(l.Dial("sender"), withOnlyKey, func() {})
 		},
+		"run replaces the metadata of a stock client": func(t *testing.T) {
+			l := startLedger(t)
+			l.wantChargedOnce(l.DialStock("sender", []int{0, 1, 2}), withOnlyKey, func() {})
+		},
+		"likewise, at an ordinary handler": func(t *testing.T) {
+			l := startLedger(t, replica.WithOrdinaryHandlers())
+			l.wantChargedOnce(l.DialStock("sender", []int{0, 1, 2}), withOnlyKey, func() {})
+		},
 		"every replica joins again": func(t *testing.T) {
 			l := startLedger(t)
 			l.wantChargedOnce(l.Dial("sender"), withKey, func() {

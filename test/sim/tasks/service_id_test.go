@@ -324,3 +324,23 @@ func TestServiceWithoutItsStateAndItsRecordIsNew(t *testing.T) {
 		wantDistinct(t, before, d.payAll(false))
 	})
 }
+
+// The previous release could run such a shard, and would compute other keys from the ID.
+func TestShardAtProtocol3RefusesTheIDOfMarkedKeys(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
+		d := deploy(t, "s1", "s2")
+		d.root.InitShards()
+		d.payAll(true)
+
+		lost := d.groups[1]
+		id := lost.View().Group.ID
+		forget(lost)
+		d.must(lost.ReplaceGroup(0, id))
+		startBackups(lost)
+		wantRefusal(t, d.adopt(lost), "finalize-upgrade "+lost.Group())
+
+		d.finalize()
+		d.must(d.adopt(lost))
+		d.payAll(false)
+	})
+}

@@ -1,9 +1,13 @@
 package executor
 
 import (
+	"errors"
+	"log/slog"
+
 	"github.com/understudy-rpc/understudy/internal/format"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/admission"
 	"github.com/understudy-rpc/understudy/replica/internal/state/idempotency"
 )
 
@@ -12,20 +16,38 @@ import (
 
 // classifyRecord selects the table for the turn's record, if it has one.
 func (t *Turn) classifyRecord(protocol uint32) {
-	if t.idempotent != nil {
-		t.idempotent.SetOfTask(protocol >= format.RecordProtocol && len(t.caller[wire.TaskKey]) > 0)
+	if t.idempotent == nil {
+		return
+	}
+	t.idempotent.SetOfTask(protocol >= format.RecordProtocol && len(t.caller[wire.TaskKey]) > 0)
+	if t.idempotent.IsOfTask() && protocol >= format.TaskMethodProtocol {
+		t.idempotent.SetMethod(t.method.Name)
 	}
 }
 
 // admitRecord checks that there is space for the turn's record. now is the primary's time in Unix
 // microseconds.
 func (t *Turn) admitRecord(now int64) error {
+	// A call from an outbox stores a record only if its handler uses the key of a side effect. For
+	// most methods, demanding space would stall the sender's outbox for nothing.
+	mayUseEffectKeys := t.method.PrimaryOnly || t.method.hasEffects.Load()
+	if t.idempotent.IsMessage() && !mayUseEffectKeys {
+		return nil
+	}
+
 	t.classifyRecord(t.m.Protocol())
 	limits := t.m.recordLimits
 	if t.idempotent.IsOfTask() {
 		limits = t.m.taskRecordLimits
 	}
-	return t.m.idempotent.Admit(t.idempotent, t.m.RetentionTime(now), limits())
+	err := t.m.idempotent.Admit(t.idempotent, t.m.RetentionTime(now), limits())
+
+	// No caller sees this error, because an outbox keeps resending its call.
+	if _, isFull := errors.AsType[*admission.Error](err); isFull && t.isMessage {
+		t.m.app.logThrottled(slog.LevelWarn, "one-way calls wait for space for their idempotency keys",
+			t.method.Name, "method", t.method.Name, "err", err)
+	}
+	return err
 }
 
 // recordLimits returns the space for the young records of calls that do not come from tasks.

@@ -50,8 +50,8 @@ func (m *Machine) setRecord(record *pb.Schema) {
 // changeRecord is like setRecord for the successor of the current record. If the keys of a method
 // change, so does the slot in which a retry looks for its idempotency key.
 func (m *Machine) changeRecord(record *pb.Schema) {
-	if haveOtherKeys(m.app.record.Load(), record) {
-		m.idempotent.SetAnySlot()
+	if methods := methodsWithOtherKeys(m.app.record.Load(), record); len(methods) > 0 {
+		m.idempotent.SetAnySlot(methods)
 	}
 	m.setRecord(record)
 }

@@ -52,16 +52,18 @@ func (m *Method) orderedKeys(request []byte) ([]string, error) {
 	return m.Keys(request)
 }
 
-// haveOtherKeys reports whether a writing method has different keys in two schema records.
-func haveOtherKeys(a, b *pb.Schema) bool {
+// methodsWithOtherKeys returns the writing methods that have different keys in two schema records.
+func methodsWithOtherKeys(a, b *pb.Schema) (methods []string) {
 	keys := map[string][]string{}
 	for _, o := range a.GetMethods() {
 		keys[o.GetMethod()] = o.GetKey()
 	}
-	return slices.ContainsFunc(b.GetMethods(), func(o *pb.MethodOptions) bool {
-		key, ok := keys[o.GetMethod()]
-		return ok && !o.GetReadOnly() && !slices.Equal(key, o.GetKey())
-	})
+	for _, o := range b.GetMethods() {
+		if key, ok := keys[o.GetMethod()]; ok && !o.GetReadOnly() && !slices.Equal(key, o.GetKey()) {
+			methods = append(methods, o.GetMethod())
+		}
+	}
+	return methods
 }
 
 // hasOutdatedKeys reports whether the keys of a unary call have changed while it was parked. A

@@ -8,6 +8,7 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
+	"github.com/understudy-rpc/understudy/internal/format"
 	"github.com/understudy-rpc/understudy/internal/retry"
 	"github.com/understudy-rpc/understudy/internal/slot"
 	"github.com/understudy-rpc/understudy/internal/wire"
@@ -139,6 +140,15 @@ func (t *Turn) storeReply() {
 
 	// After a temporary error or RetryOnChange, the writes were rolled back.
 	if t.reply.Retryable || t.reply.WaitMs > 0 { // a retry runs the handler again
+		return
+	}
+
+	// A task repeats its call until it succeeds, so it would receive a stored bug for a whole day.
+	// These codes promise its caller nothing. A refusal such as FailedPrecondition does, and stays
+	// stored, or a late duplicate could succeed after the task has refunded.
+	code := codes.Code(t.reply.Code())
+	isBug := (code == codes.Unknown || code == codes.Internal) && t.isRepeatable()
+	if isBug && t.idempotent.IsOfTask() && t.protocol >= format.TaskErrorProtocol {
 		return
 	}
 

@@ -60,7 +60,7 @@ func (s *Server) identifyWrite(
 	}
 
 	// The mark of a task makes the group keep the key for a day.
-	if len(key) > 0 && marks.isTask {
+	if len(key) > 0 && (marks.isTask || wire.IsMarkedKey(key[0])) {
 		caller = withValues(caller, wire.TaskKey, wire.TaskMark)
 	}
 	return caller, idempotency.CheckKey(key)

@@ -75,9 +75,18 @@ func (t *Table) usagesOf(principal uint64, limits Limits) [2]admission.Usage {
 	own := t.young[principal]
 	users := len(t.young)
 	return [...]admission.Usage{
-		{Capacity: limits.Size, Own: t.sizeOf(own), Others: t.youngSize() - t.sizeOf(own), Users: users},
+		{Capacity: limits.Size, Own: t.sizeOf(own), Others: t.keptSize() - t.sizeOf(own), Users: users},
 		{Capacity: limits.Replies, Own: own.replies, Others: t.allYoung.replies - own.replies, Users: users},
 	}
+}
+
+// keptSize returns the part of Size that no expiry can free. The imported rows of tasks belong to
+// no principal's share, but must count, or each move would make room for another table of them.
+func (t *Table) keptSize() int {
+	if t.minAge == format.MaxRecordRetention {
+		return max(t.youngSize(), t.Size())
+	}
+	return t.youngSize()
 }
 
 // fullestShare returns the highest percentage of its share that a principal uses. At 100, Admit
@@ -86,6 +95,8 @@ func (t *Table) fullestShare(limits Limits) (percent int) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
+	// Imported rows alone can fill the table.
+	percent = int(100 * int64(t.keptSize()-t.youngSize()) / int64(max(limits.Size, 1)))
 	for principal := range t.young {
 		for _, u := range t.usagesOf(principal, limits) {
 			share := u.Share()

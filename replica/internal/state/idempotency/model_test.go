@@ -190,6 +190,9 @@ func (r *modelRun) newRow() Row {
 	row := Row{Call: *callOf(r.random.IntN(100), strconv.Itoa(principal)), orderNum: r.last + 1, time: r.now}
 	row.SetSlot(slot.ID(r.random.IntN(modelSlots)))
 	row.SetOfTask(r.random.IntN(8) == 0)
+	if row.IsOfTask() && principal%2 == 0 {
+		row.SetMethod("/a.B/C")
+	}
 	row.canonical[0] += byte(r.random.IntN(2))
 	if size := r.random.IntN(3 << r.random.IntN(12)); size > 0 {
 		row.Reply = slices.Repeat([]byte{byte(size)}, size)

@@ -1,6 +1,7 @@
 package idempotency
 
 import (
+	"math/rand/v2"
 	"slices"
 
 	"github.com/understudy-rpc/understudy/internal/slot"
@@ -61,6 +62,7 @@ func (t *Table) Restore(s Snapshot, sharded bool) {
 
 	t.mu.Lock()
 	defer t.mu.Unlock()
+	t.anySlotVersion.Store(rand.Uint64())
 	t.sharded = sharded
 	t.pending = nil
 	t.pendingByID = map[rowKey]*Row{}
