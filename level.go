@@ -14,10 +14,11 @@ import (
 // primary is partitioned from its backups, that lasts until they elect a new one.
 //
 // At any level, a call takes four hops and waits for the slowest backup if its handler is
-// primary-only. It can do so if it is ordered just after a side effect, a request for space under
-// the state quota, or the opening of a session. So does a write whose reply is above or near the
-// client's receive limit, because the client could not confirm a reply that it rejects. With gRPC's
-// default of 4 MiB, that begins at about 3.5 MiB.
+// primary-only. Below Stable that also holds for an ordinary handler, so keep Stable for those. Any
+// call can take four hops if it is ordered just after such a call, a side effect, a request for
+// space under the state quota, or the opening of a session. So does a write whose reply is above or
+// near the client's receive limit, because the client could not confirm a reply that it rejects.
+// With gRPC's default of 4 MiB, that begins at about 3.5 MiB.
 type Level int
 
 const (

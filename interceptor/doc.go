@@ -33,6 +33,9 @@
 //     (Link.Take in internal/client/link.go). The primary sends the entries too, at the default
 //     level at once. Each backup executes its copy of the request at that order number.
 //
+// With replica.WithOrdinaryHandlers, the primary runs the handler before it orders the request, and
+// sends the backups its writes and its reply, which they apply instead of executing their copy.
+//
 // A busy primary saves CPU by batching: the client then multiplexes its calls on the session
 // stream, and the primary relays the requests to the backups. [transport.WithFanOut] keeps the
 // steps above at any load.
@@ -70,7 +73,7 @@
 //	server
 //	  before ServerOptions                    each attempt, and the session streams
 //	  after ServerOptions                     each attempt that the primary admits
-//	  replica.WithReplicatedUnaryInterceptor  each execution, on every replica
+//	  replica.WithReplicatedUnaryInterceptor  each execution, wherever the handler runs
 //
 // Put server-side authentication, rate limiting and logging after ServerOptions. No interceptor may
 // change the request, because backups execute the bytes that the client sent, or drop the
@@ -88,7 +91,8 @@
 //
 // Suppose that a connection breaks before the reply of a write arrives. The client sends a second
 // attempt, and the server interceptors run again. When they call their handler, they get the stored
-// reply, and neither the replicated interceptors nor the service's handler runs.
+// reply, and neither the replicated interceptors nor the service's handler runs. If the connection
+// has broken before an ordinary handler returned, its writes were discarded, and it runs again.
 //
 // An interceptor can reject such an attempt, but cannot undo the call, so the caller must not
 // receive a code that implies that nothing was executed. After Unavailable or ResourceExhausted,
@@ -111,6 +115,12 @@
 //   - After a failover they receive the request of a server-streaming call again, but not the
 //     earlier messages of a client stream. If the new RPC has another principal, an ordered stream
 //     fails with PermissionDenied, and a read-only one runs as the new principal.
+//
+// # Panics
+//
+// The panic of an ordinary handler or of a unary read passes through the server interceptors, as in
+// plain gRPC. If none recovers it, the call fails with Internal, and the process continues. In any
+// other handler, and in a call from an outbox, the interceptors see only that error.
 //
 // # Requests, responses and headers
 //
@@ -149,17 +159,20 @@
 //
 // # Nested calls
 //
-// The client interceptors before Understudy's see a handler's nested call on every replica. The
-// later ones and the stats handlers see only the primary's attempts. Their context has the values
-// of the handler's call, but no access to its tables. For one-way calls, see replica.WithCallees;
-// all their deliveries appear under the span of the one canceled call that it describes.
+// The client interceptors before Understudy's see a nested call on every replica that runs its
+// handler. The later ones and the stats handlers see only the primary's attempts. Their context has
+// the values of the handler's call, but no access to its tables. For one-way calls, see
+// replica.WithCallees; all their deliveries appear under the span of the one canceled call that it
+// describes.
 //
 // # Writes of stock clients
 //
-// The entry replica runs the server interceptors, which see one call however many attempts it
-// makes. Before it repeats a unary write, it runs them and replica.WithSessionAuth again if the
-// write has waited for a change, or was last admitted over a second ago. The first run is still in
-// progress, and only that run affects the response. The handler of a later run returns Canceled.
+// A write with an ordinary handler is forwarded as a read is, with the same limits; see the next
+// section. For any other write, the entry replica runs the server interceptors, which see one call
+// however many attempts it makes. Before it repeats a unary write, it runs them and
+// replica.WithSessionAuth again if the write has waited for a change, or was last admitted over a
+// second ago. The first run is still in progress, and only that run affects the response. The
+// handler of a later run returns Canceled.
 //
 // The call stops if a later run rejects it, yields another principal, or takes over 10 s. If an
 // earlier attempt may have been executed, the client receives an unknown outcome instead of the

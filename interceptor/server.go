@@ -23,8 +23,9 @@ type Replica interface {
 // that names it.
 //
 // It normally comes first in grpc.ChainUnaryInterceptor. Other interceptors see every attempt of a
-// call, although the handler runs once, and get a copy of the reply that they may change or
-// replace. They do not run on backups; use replica.WithReplicatedUnaryInterceptor for that.
+// call, although it commits once, and get a copy of the reply that they may change or replace. They
+// do not run on backups; use replica.WithReplicatedUnaryInterceptor for that. Only ordinary and
+// read-only handlers receive their context values; see replica.WithoutContextValues.
 //
 // No interceptor may change the request, because backups execute the bytes that the client sent.
 // If one replaces or modifies it, the call fails with Internal and is not executed.

@@ -10,8 +10,8 @@
 //	err = r.Serve(ctx, s, lis)
 //
 // The service keeps its state in [Tables] or implements [Snapshotter]. Its handlers must be
-// deterministic, as described in package understudy. See docs/concepts/guarantees.md for
-// the guarantees and their limits.
+// deterministic, as described in package understudy, unless it has tables and
+// [WithOrdinaryHandlers]. See docs/concepts/guarantees.md for the guarantees and their limits.
 //
 // Handlers run in turns, one at a time for each key (see [WithKey]). A turn executes one request,
 // such as a unary call or a stream message.

@@ -10,9 +10,10 @@ import (
 )
 
 // Env is a clock and a random source that need no context, for the hooks of an existing service:
-// env.Now is a func() time.Time, and env is an [io.Reader]. In an ordered handler they return the
-// same values on every replica. Between turns, in side effects and in primary-only handlers they
-// use the wall clock and crypto/rand, and do not advance the replicated sequence.
+// env.Now is a func() time.Time, and env is an [io.Reader]. In a deterministic handler they return
+// the same values on every replica. Between turns, in side effects, and in ordinary and
+// primary-only handlers they use the wall clock and crypto/rand, and do not advance the replicated
+// sequence.
 //
 // An Env cannot tell which goroutine calls it. Use by code that runs during turns is therefore
 // unsupported, although free of data races: a Read makes the replicas diverge. Such code includes

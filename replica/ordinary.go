@@ -6,15 +6,15 @@ package replica
 // reply. By default every replica runs the handlers, which must then be deterministic.
 //
 // The handler of a call has the context of its RPC, with the values of the server's interceptors,
-// the peer, the metadata and the deadline. Its panic reaches those interceptors. A handler without a
-// deadline gets one of 10 s. When its context ends, its writes are discarded and its keys are freed,
-// even if it continues.
+// the peer, the metadata and the deadline. Its panic reaches those interceptors, unless the call
+// comes from an outbox. A handler without a deadline gets one of 10 s. When its context ends, its
+// writes are discarded and its keys are freed, even if it continues.
 //
 // A handler commits once, but runs at least once: after a failover or a broken connection, a retry
 // runs it again. So it must keep its state in tables, and start an understudy.Task for a payment or
 // a mail. It may read from other services and make one-way calls. A writing call to another group
 // fails with FailedPrecondition, and so does a side effect that needs an idempotency key. No backup
-// checks its result.
+// checks its result. Below the level Stable, its call takes four network hops.
 //
 // Ordered streams stay deterministic, and methods with [WithPrimaryOnly] keep that behavior. See
 // also [WithDeterministic].

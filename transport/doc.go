@@ -1,5 +1,5 @@
 // Package transport connects a gRPC client to a replicated group. If the primary fails, calls in
-// flight are retried at the new primary and are executed at most once.
+// flight are retried at the new primary and take effect at most once.
 //
 // Dial a replicated:// target with interceptor.DialOptions, which takes this package's options:
 //
@@ -10,10 +10,10 @@
 // A replica of server.Main answers PermissionDenied unless the client passes the result of
 // [CertificatePrincipal] to [WithPrincipal], as Dial of package server/client does.
 //
-// Each call is an ordinary RPC to the primary, and the client sends the backups a copy of the
-// request. While the primary is busy, calls are multiplexed on one stream instead, and the primary
-// relays the requests (see [WithFanOut]). The comment of package interceptor follows one call
-// through the code.
+// Each call is a plain RPC to the primary, and the client sends the backups a copy of the request.
+// While the primary is busy, calls are multiplexed on one stream instead, and the primary relays
+// the requests (see [WithFanOut]). The comment of package interceptor follows one call through the
+// code.
 //
 // # Errors and retries
 //

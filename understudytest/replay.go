@@ -31,6 +31,8 @@ import (
 //     a client that does not read blocks one of its Sends; or
 //   - a stream is used in a goroutine that was not started with understudy.Go.
 //
+// Replay does not check ordinary handlers, whose logged writes it applies.
+//
 // Replay blocks each Send that a full window could block, up to 100 in one turn.
 //
 // It checks only the code that runs before calls returns, and neither live reads nor ordinary

@@ -39,6 +39,7 @@ var locals = map[string]string{
 // executed has the directory of an example for each page whose blocks are excerpts of it. The
 // example's tests execute them.
 var executed = map[string]string{
+	"README.md":       "examples/reservations",
 	"tasks.md":        "examples/wallet",
 	"task-recipes.md": "examples/wallet",
 }
