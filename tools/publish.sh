@@ -21,4 +21,5 @@ git push --atomic origin HEAD "refs/tags/$version" "refs/tags/*/$version"
 prerelease=false
 [[ $version != *-* ]] || prerelease=true
 gh release create "$version" --verify-tag --prerelease="$prerelease" --title "$version" \
-	--notes "CHANGELOG.md lists the changes, and docs/reference/compatibility.md the promises." "dist/$version"/*
+	--notes "CHANGELOG.md lists the changes, UPGRADING.md the upgrade steps, and docs/reference/compatibility.md the promises." \
+	"dist/$version"/*

@@ -20,9 +20,9 @@ effect through a handover, if the primary has an in-sync backup, and no call fai
 undone. If the upgrade has skipped releases, repeat the command until it reports the newest protocol.
 
 The command fails while a replica runs the old version. Old clients keep working, unless the release
-also has a new client protocol; its changelog and the status command report that. The command then
-fails while an old Go client is connected, and those that connect later are rejected. So first
-upgrade them all, including periodic jobs and the replicas of groups that call this one.
+also has a new client protocol; its upgrade steps and the status command report that. The command
+then fails while an old Go client is connected, and those that connect later are rejected. So
+first upgrade them all, including periodic jobs and the replicas of groups that call this one.
 
 This command requires an operator certificate: see --tls.`,
 		Example:           `  understudyctl finalize-upgrade greeter`,

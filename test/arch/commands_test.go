@@ -34,6 +34,7 @@ func TestMakeCheckDetectsUnknownCommands(t *testing.T) {
 		{"a.go", "// Run make suite NAME=calls.", 1},
 		{"a.go", "// Run make bench-calls.", 1},
 		{"CHANGELOG.md", "`make old`", 0},
+		{"UPGRADING.md", "`make old`", 0},
 		{"b.suite.sh", header, 0},
 		{"b.suite.sh", "# Suite: Tests.\n", 1},
 		{"b.suite.sh", strings.Replace(header, "1 minute", "minutes", 1), 1},
@@ -124,8 +125,8 @@ func checkSuites(t *testing.T, fsys fs.FS, files []string) (suites map[string]bo
 	return suites, found
 }
 
-// textFiles returns the pages, sources and scripts. It omits the changelog, which may cite former
-// commands, and this file, which cites wrong ones.
+// textFiles returns the pages, sources and scripts. It omits the changelog and the upgrade steps,
+// which may cite former commands, and this file, which cites wrong ones.
 func textFiles(t *testing.T, fsys fs.FS) (files []string) {
 	t.Helper()
 	err := fs.WalkDir(fsys, ".", func(name string, d fs.DirEntry, err error) error {
@@ -137,7 +138,7 @@ func textFiles(t *testing.T, fsys fs.FS) (files []string) {
 			if d.IsDir() {
 				return fs.SkipDir
 			}
-		case "CHANGELOG.md", "test/arch/commands_test.go":
+		case "CHANGELOG.md", "UPGRADING.md", "test/arch/commands_test.go":
 			return nil
 		}
 		switch path.Ext(name) {

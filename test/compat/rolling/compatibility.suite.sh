@@ -35,7 +35,7 @@ link() {
 extract old "$FROM"
 go -C "$SCRATCH/old/test" build -o "$SCRATCH/ledger" ./harness/cmd/ledger
 
-# A commit before the freeze, whose logs this tree replays differently; see the changelog's upgrade steps.
+# A commit before the freeze, whose logs this tree replays differently; see UPGRADING.md.
 extract unfrozen 19db72a6ec7cda621a84f20c7dff8eb09b401cc3
 link unfrozen quotes
 

@@ -197,7 +197,7 @@ func crashAmidTasks(t *testing.T, old build) {
 	}
 }
 
-// The new build replays such a call with another code. This test follows the changelog's step.
+// The new build replays such a call with another code. This test follows the step in UPGRADING.md.
 func TestLogOfAnUnfrozenBuildOpensAfterAGracefulStop(t *testing.T) {
 	const calls = 20
 	g := newGroup(t, "quotes", 3)
