@@ -120,7 +120,7 @@
 //
 // The panic of an ordinary handler or of a unary read passes through the server interceptors, as in
 // plain gRPC. If none recovers it, the call fails with Internal, and the process continues. In any
-// other handler, and in a call from an outbox, the interceptors see only that error.
+// other handler, and in a one-way call, the interceptors see only that error.
 //
 // # Requests, responses and headers
 //

@@ -6,9 +6,9 @@ package replica
 // reply. By default every replica runs the handlers, which must then be deterministic.
 //
 // The handler of a call has the context of its RPC, with the values of the server's interceptors,
-// the peer, the metadata and the deadline. Its panic reaches those interceptors, unless the call
-// comes from an outbox. A handler without a deadline gets one of 10 s. When its context ends, its
-// writes are discarded and its keys are freed, even if it continues.
+// the peer, the metadata and the deadline. Its panic reaches those interceptors, unless the call is
+// one-way. A handler without a deadline gets one of 10 s. When its context ends, its writes are
+// discarded and its keys are freed, even if it continues.
 //
 // A handler commits once, but runs at least once: after a failover or a broken connection, a retry
 // runs it again. So it must keep its state in tables, and start an understudy.Task for a payment or
@@ -26,8 +26,8 @@ package replica
 func WithOrdinaryHandlers() Option { return func(c *config) { c.Ordinary.IsEnabled = true } }
 
 // WithDeterministic exempts handlers from [WithOrdinaryHandlers], and has no effect without it.
-// Every replica then runs them, so they must be deterministic, and lack the context of their RPC. In
-// return they can make a writing call to another group, and their side effects have idempotency
+// Every replica then runs them, so they must be deterministic, and lack the context of their RPC.
+// In return they can make a writing call to another group, and their side effects have idempotency
 // keys.
 //
 // A name is that of a method, "/package.Service/Method", of a service, "package.Service", or of a

@@ -6,12 +6,12 @@
 //
 //	UNDERSTUDY    marks a journal; Open rejects a non-empty directory without it
 //	LOCK          locked by the process that uses the directory, which HOLDER names
-//	GROUP         the owning group and replica; written once
+//	GROUP         the format, and the owning group and replica; written once
 //	log/          the records, in segments of 16 MiB, and STATE, which names the checkpoint
 //	checkpoints/  the checkpoint
 //	DURABLE       the highest synced record number; the file itself is synced once a second
 //	EXECUTING     the entry that the replica is executing, to detect crash loops; never synced
-//	BALLAST       reserved space that is freed when the disk is full
+//	BALLAST       64 MiB that are freed when the disk is full
 //	corrupt-…/    files that were quarantined after corruption; never read again
 //	ahead-…/      a journal with entries that the group does not have; see [Journal.SetAside]
 //
