@@ -71,7 +71,9 @@ func (f *Fleet) generate(ctx context.Context, l Load, d time.Duration) (control.
 		return r, v, err
 	}
 	v, err := f.Await(ctx, func(v View) error {
-		return errors.Join(v.CheckFormed(), v.checkExecuted(f.Expect.Adds, f.System.Passive))
+		isApplying := f.System.Workload.Ordinary && !v.haveExecutedEqually()
+		return errors.Join(v.CheckFormed(), v.checkExecuted(f.Expect.Adds, f.System.Passive),
+			cli.ErrorIf(isApplying, "a backup has yet to apply some outcomes"))
 	})
 	return r, v, err
 }
