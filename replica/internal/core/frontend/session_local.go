@@ -48,19 +48,26 @@ func (s *Server) AttachLocal(ctx context.Context) *LocalStream {
 	return l
 }
 
-// captureContext saves the context of the peer port's first unary RPC, for the reads of a
-// LocalStream. The user's interceptors and stats handlers run for those, and may need values that
-// only gRPC can create: its package authz needs the connection, and its OpenTelemetry plugin the
-// server. A read that another replica forwards has those of the peer port too.
+// captureContext saves the context of the peer port's first unary RPC, for the reads and the
+// ordinary writes of a LocalStream. The user's interceptors and stats handlers run for those, and
+// may need values that only gRPC can create: its package authz needs the connection, and its
+// OpenTelemetry plugin the server. A call from another replica has those of the peer port too.
 func (s *Server) captureContext(rpc context.Context) {
 	if s.rpcContext.Load() == nil {
 		s.rpcContext.Store(new(context.WithoutCancel(rpc)))
 	}
 }
 
-// localReadContext is the parent context of a read on a LocalStream. It takes the values that it
-// lacks from the context that captureContext has saved. The read has its own metadata and response,
-// and Server.beginRead adds its client's peer, so it sees nothing of that RPC's caller.
+// isOrdinary reports whether the named method has an ordinary handler.
+func (s *Server) isOrdinary(name string) bool {
+	m := s.app.Method(name)
+	return m != nil && m.Ordinary
+}
+
+// localReadContext is the parent context of a read or an ordinary write on a LocalStream. It takes
+// the values that it lacks from the context that captureContext has saved. The call has its own
+// metadata and response, and Server.beginRead adds its client's peer, so it sees nothing of that
+// RPC's caller.
 type localReadContext struct {
 	context.Context
 	rpc context.Context
