@@ -177,7 +177,7 @@ func (r *ordinaryRun) callInline(ctx context.Context, call handlerCall) (isCompl
 		isComplete = !wasAbandoned && r.ctx.Err() == nil
 	}()
 
-	t.m.app.callOrPanic(ctx, &t.env, &r.reply, call)
+	t.m.app.callInRPC(r.ctx.rpc, ctx, &t.env, &r.reply, call)
 	r.awaitSpawned()
 	return true
 }

@@ -1,6 +1,10 @@
 package frontend
 
 import (
+	"context"
+
+	"google.golang.org/grpc/metadata"
+
 	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/work"
 )
@@ -37,6 +41,14 @@ func protectGoroutine(app *executor.App, m *executor.Method, f func() error) (er
 	err = f()
 	returned = true
 	return err
+}
+
+// setMetadataOfPanic implements executor.App.SetRPCMetadata. It drops metadata that is too large to
+// send, because the call fails anyway.
+func setMetadataOfPanic(rpc context.Context, header, trailer metadata.MD) {
+	if checkMetadataSize(header, trailer) == nil {
+		setMetadata(rpc, header, trailer)
+	}
 }
 
 // passesPanic reports whether a panic of the call's handler reaches its interceptors.
