@@ -1,4 +1,5 @@
-// Package reservationspb is generated from reservations.proto. It contains no replication-specific code.
+// Package reservationspb is generated from reservations.proto.
+// It contains no replication-specific code.
 package reservationspb
 
 // The buf configuration is in the parent directory.

@@ -85,6 +85,9 @@ func (t *totals) add(c *comparison, attempts int) {
 	}
 	for _, call := range c.script.Calls {
 		t.coverage["calls"] += call.Copies
+		if call.Class == Ordinary {
+			t.coverage["calls of ordinary handlers"] += call.Copies
+		}
 		if call.Live != NotLive {
 			t.coverage["live reads"] += call.Copies
 		}

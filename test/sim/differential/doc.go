@@ -18,6 +18,10 @@
 // rotate, and which may fail, block or require TLS. A burst of small calls or messages may add only
 // 1 ms of fake time for every 64, so one commit for each is a failure.
 //
+// One script in eight has ordinary handlers. Like reads, they must see the values of interceptors,
+// the peer, the metadata, the deadline and a cancellation, and a recovery interceptor must see
+// their panics with the stack.
+//
 // The differences that replication makes inevitable are listed in [Inherent], and those that a
 // later release could remove in [Limits].
 //
@@ -26,6 +30,7 @@
 //	client.go        the client's half of a script
 //	service.go       the handlers' half
 //	live.go          the handlers of live reads and of their publisher
+//	ordinary.go      ordinary handlers, and what they and reads see of their RPC
 //	interceptors.go  the interceptors that a script can name
 //	program.go       generated server interceptors
 //	credentials.go   per-RPC credentials, and the server's check of their tokens

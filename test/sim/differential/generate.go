@@ -21,6 +21,7 @@ func Generate(seed uint64, attempt int) Script {
 	}
 	g.drawOptions()
 	g.drawPlugins()
+	g.drawOrdinary()
 	return g.script
 }
 

@@ -40,6 +40,7 @@ func TestGeneratorCoversEveryFeature(t *testing.T) {
 	for way := range loads {
 		for _, kill := range []bool{false, true} {
 			missing[combination(way, Unary, PrimaryOnly, true, kill)] = true
+			missing[combination(way, Unary, Ordinary, true, kill)] = true
 			for _, live := range []Live{WaitForEach, FollowEach, FollowLatest} {
 				missing[liveRead(way, live, kill)] = true
 			}

@@ -20,25 +20,39 @@ type Difference struct {
 
 // Inherent lists the differences that follow from this form of replication.
 var Inherent = []Difference{
-	deterministicHandler, replicatedContext, writesComplete, writesTakeTurns, changedWrite, failedAfterWrite,
-	failedAfterStep, readAhead, attempts, restart, entryReplica, waitForReady, overload, unstoredReply, sharedHeader,
+	deterministicHandler, replicatedContext, containedPanic, unseenPanic, writesComplete, discardedRun, writesTakeTurns,
+	changedWrite, failedAfterWrite, failedAfterStep, readAhead, attempts, restart, entryReplica, waitForReady, overload,
+	unstoredReply, sharedHeader,
 }
 
 var (
 	deterministicHandler = Difference{
-		"A replicated handler must be [deterministic](../concepts/determinism.md), and starts goroutines " +
-			"with `understudy.Go`. Its panic fails the call, not the process.",
-		"Every replica runs it, so a crash would stop them all.",
+		"A writing handler that is neither ordinary nor primary-only must be " +
+			"[deterministic](../concepts/determinism.md), and starts goroutines with `understudy.Go`.",
+		"Every replica runs it.",
 	}
 	replicatedContext = Difference{
-		"A replicated handler's context has only the listed metadata, and no deadline, peer or values of " +
-			"interceptors.",
-		"Backups run the handler without the RPC.",
+		"Unless a writing handler is ordinary, its context has only the listed metadata, and no deadline, peer or " +
+			"values of interceptors.",
+		"Other replicas run the handler without the RPC.",
+	}
+	containedPanic = Difference{
+		"A handler's panic that no interceptor recovers fails the call, not the process.",
+		"The call would crash one replica after another.",
+	}
+	unseenPanic = Difference{
+		"A recovery interceptor sees no panic of a deterministic or primary-only write, of an ordered stream, or " +
+			"of a one-way method. The call fails with `Internal`.",
+		"The failure is a result in the log, which must be the same on all replicas.",
 	}
 	writesComplete = Difference{
-		"A unary write that has started runs to its end, even if the client cancels it. A primary-only one " +
-			"ends at its deadline.",
+		"A deterministic unary write that has started runs to its end, even if the client cancels it. A " +
+			"primary-only one ends at its deadline.",
 		"All replicas must reach the same state.",
+	}
+	discardedRun = Difference{
+		"If an ordinary handler's context ends first, its writes are discarded, even if it continues.",
+		"It may have done only a part of its work, and other calls wait for its keys.",
 	}
 	writesTakeTurns = Difference{
 		"A slow unary write delays the calls that need its keys.",
@@ -71,8 +85,8 @@ var (
 		"Each attempt is an RPC.",
 	}
 	restart = Difference{
-		"After a failover, a read-only or primary-only handler and an unfinished side effect start again. A " +
-			"read-only stream that cannot resume fails with `Unavailable`.",
+		"After a failover, a read-only, ordinary or primary-only handler and an unfinished side effect start " +
+			"again. A read-only stream that cannot resume fails with `Unavailable`.",
 		"They ran only on the lost primary.",
 	}
 	entryReplica = Difference{
@@ -165,7 +179,7 @@ func (s Script) isDeclarable(c Call) bool {
 		return s.Tables && c.Class == ReadOnly && c.Kind.serverStreams() && c.Key != OwnKey
 	case c.Publish > 0:
 		return s.Tables && c.Class != ReadOnly && c.Kind == Unary && c.Key != OwnKey
-	case c.Class == PrimaryOnly:
+	case c.Class == PrimaryOnly || c.Class == Ordinary:
 		return s.Tables && c.Kind == Unary
 	case c.Key != NoKey:
 		return s.Tables
@@ -272,8 +286,8 @@ func (s Script) dependsOnCompressedWindow(c Call) bool {
 // and the compressed size of a response would matter to a limit or a slow link. See noCompressor.
 func (s Script) dependsOnSelectedCompressor(c Call) bool {
 	mayBeMultiplexed := c.Kind == Unary && !s.Way.isStock() && s.Way != Quiet
-	isStockRead := c.Class == ReadOnly && s.Way.isStock()
-	mayFail := mayBeMultiplexed || isStockRead
+	isInterceptedAtPrimary := c.Class.hasContextOfRPC() && s.Way.isStock()
+	mayFail := mayBeMultiplexed || isInterceptedAtPrimary
 	if !s.has("compress") || !mayFail || c.Compress { // gRPC responds with the client's compressor
 		return false
 	}

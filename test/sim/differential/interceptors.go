@@ -66,7 +66,7 @@ var serverInterceptors = map[string]func() serverInterceptor{
 		}
 	},
 	"recovery": func() serverInterceptor {
-		internal := recovery.WithRecoveryHandler(func(any) error { return status.Error(codes.Internal, "panic") })
+		internal := recovery.WithRecoveryHandlerContext(describePanic)
 		return serverInterceptor{recovery.UnaryServerInterceptor(internal), recovery.StreamServerInterceptor(internal)}
 	},
 	"validator": func() serverInterceptor {

@@ -20,8 +20,8 @@ import (
 const generatedInterceptor = "program"
 
 // A Program is a generated server interceptor. Some of its actions take notes of what it sees, and
-// others show those notes to the client or to a read-only handler. A run on anything but the real
-// call thus becomes a difference.
+// others show those notes to the client, or to a read-only or ordinary handler. A run on anything
+// but the real call thus becomes a difference.
 type Program struct {
 	Before, After []Action `json:",omitempty"` // the handler
 }
@@ -141,7 +141,7 @@ func (n *notes) String() string {
 
 // recordNotes records the context value of a program. See replicatedContext.
 func (h *handler) recordNotes() {
-	if n, ok := h.ctx.Value(notesKey{}).(*notes); ok && h.call.Class == ReadOnly {
+	if n, ok := h.ctx.Value(notesKey{}).(*notes); ok && h.call.Class.hasContextOfRPC() {
 		h.record("notes " + n.inputs())
 	}
 }

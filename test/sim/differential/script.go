@@ -87,12 +87,16 @@ func (k Kind) serverStreams() bool { return k == Download || k == Bidi }
 // Class tells where a group runs a handler.
 type Class string
 
-// The classes. Only a unary method of a service with tables is primary-only.
+// The classes. Only a unary method of a service with tables is primary-only or ordinary.
 const (
 	Ordered     Class = "Ordered"
 	ReadOnly    Class = "ReadOnly"
 	PrimaryOnly Class = "PrimaryOnly"
+	Ordinary    Class = "Ordinary"
 )
+
+// hasContextOfRPC reports whether a handler has the context of its RPC, as in plain gRPC.
+func (c Class) hasContextOfRPC() bool { return c == ReadOnly || c == Ordinary }
 
 // Key tells which key a call has. It is NoKey in a service without tables.
 type Key string
