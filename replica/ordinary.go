@@ -8,7 +8,8 @@ package replica
 // The handler of a call has the context of its RPC, with the values of the server's interceptors,
 // the peer, the metadata and the deadline. Its panic reaches those interceptors, unless the call is
 // one-way. A handler without a deadline gets one of 10 s. When its context ends, its writes are
-// discarded and its keys are freed, even if it continues.
+// discarded and its keys are freed, even if it continues. The one-way calls of one sender run one
+// at a time, even if their keys differ.
 //
 // A handler commits once, but runs at least once: after a failover or a broken connection, a retry
 // runs it again. So it must keep its state in tables, and start an understudy.Task for a payment or
