@@ -191,9 +191,8 @@ func (m *mirrorRun) followRunbook(err error) bool {
 		named = match[1]
 	}
 
-	// An empty sink expects the group of the oldest timeline, which the plan may have replaced.
-	expectsReplacedGroup := m.rec.Plan.Replace && strings.Contains(text, "the sink is empty")
-	hasOtherGroup := m.rec.Plan.Disaster != nil || expectsReplacedGroup
+	// The sink expects the group of the oldest timeline, which the plan may have replaced.
+	hasOtherGroup := m.rec.Plan.Disaster != nil || m.rec.Plan.Replace
 	switch {
 	case errors.Is(err, mirror.ErrReplaced) && hasOtherGroup:
 		m.accepted, _ = strconv.ParseUint(namedID.FindStringSubmatch(text)[1], 16, 64) // 0 would repeat the exit

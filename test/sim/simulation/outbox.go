@@ -116,7 +116,7 @@ func (c *counts) copyOutboxFailures() []outboxFailure {
 func (v *verifier) checkOutbox() {
 	one := v.rec
 	two := v.rec.Second
-	poisoned := v.checkDeadLetters(one, two)
+	explained := v.checkDeadLetters(one, two)
 	arrived := map[string]int{} // 1-based index in the second group's ledger
 	for i, e := range two.Replicas[0].Ledger {
 		arrived[e.Request.ID] = i + 1
@@ -132,8 +132,8 @@ func (v *verifier) checkOutbox() {
 		one.Coverage.add(outboxArrived, boolToInt(at > 0))
 		switch {
 		case two.Loss.Possible:
-		case at == 0 && poisoned > 0:
-			poisoned--
+		case at == 0 && explained > 0:
+			explained--
 		case at == 0:
 			v.failf("outbox: the one-way call of %+v was never executed", e)
 		case at < latest[cells]:
@@ -143,12 +143,13 @@ func (v *verifier) checkOutbox() {
 	}
 }
 
-// checkDeadLetters checks that no call in the outbox of from has failed without a cause in to. It
-// returns the number of poison calls, each of which may explain one call that was never executed.
-func (v *verifier) checkDeadLetters(from, to *Record) (poisoned int) {
+// checkDeadLetters checks that no call in the outbox of from has failed without a cause. It returns
+// the number of poison calls and of held calls, each of which may explain one call that was never
+// executed.
+func (v *verifier) checkDeadLetters(from, to *Record) (explained int) {
 	for _, f := range from.Coverage.outboxFailures {
 		poison := f.isPoison(to.Plan.Disks)
-		poisoned += boolToInt(poison)
+		explained += boolToInt(poison)
 
 		wasRejected := strings.Contains(f.err, rejectionText)
 		hasCause := to.Loss.Possible || poison
@@ -159,8 +160,14 @@ func (v *verifier) checkDeadLetters(from, to *Record) (poisoned int) {
 	// A primary that loses its epoch may leave a dead letter without having logged its cause.
 	logged := len(from.Coverage.outboxFailures)
 	mayFail := to.Loss.Possible || to.Plan.Disks != journal.InMemory
-	if from.DeadCalls > logged && !mayFail {
+	switch {
+	case from.DeadCalls <= logged:
+	case from.Coverage.Counts()[forcedByCommand] > 0:
+		// A forced recovery holds each unsent call for an operator, because a lost entry may have
+		// sent it.
+		explained += from.DeadCalls - logged
+	case !mayFail:
 		v.failf("outbox: %d calls are dead letters", from.DeadCalls)
 	}
-	return poisoned
+	return explained
 }
