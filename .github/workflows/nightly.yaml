@@ -16,6 +16,7 @@ jobs:
       # Each run takes new seeds, and make simulate SEED=k replays one that has failed.
       commands: |
         make simulate SEEDS=1000 SIMULATEFLAGS="-first $((GITHUB_RUN_NUMBER * 1000))"
+        make simulate SEEDS=300 SIMULATEFLAGS="-ordinary -first $((GITHUB_RUN_NUMBER * 1000))"
         make lint
         make mutants
         make vulncheck

@@ -60,6 +60,9 @@ func (r *run) newEarlierCluster(t testing.TB, n int, opts []understudytest.Optio
 	defer func() { wire.Protocol = newest }() // also if the start fails
 
 	wire.Protocol = format.FirstProtocol
+	if r.plan.Ordinary != nil { // so that one activation allows the option
+		wire.Protocol = format.OutcomeProtocol - 1
+	}
 	r.cluster = understudytest.New(t, n, r.register, opts...)
 
 	for wire.Protocol < newest {

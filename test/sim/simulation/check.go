@@ -55,6 +55,7 @@ func Check(rec *Record, timeout time.Duration) []string {
 	rec.Calls = append(rec.Calls, rec.callbacks()...)
 	v.checkAgreement()
 	v.checkReinterpreted()
+	v.checkRuns()
 	v.checkLedger()
 	kept := v.checkCalls()
 	v.checkStreams()
@@ -124,6 +125,7 @@ func (v *verifier) checkLedger() {
 	}
 	cells := v.rec.Plan.initialCells()
 	last := Entry{}
+	var clock ledgerClock
 	draws := map[int64]bool{}
 	v.state = []Cells{cells}
 	for k, e := range v.order {
@@ -132,11 +134,12 @@ func (v *verifier) checkLedger() {
 		r, known := sent[e.Request.ID]
 		gone := strings.HasPrefix(e.Request.ID, goneID)
 		// A chat handler that was blocked executes all queued messages under one order number.
-		follows := e.OrderNum > last.OrderNum || e.Request.Chat && e.OrderNum == last.OrderNum
+		at, lastAt := v.orderNum(e.seen()), v.orderNum(last.seen())
+		follows := at > lastAt || (e.Request.Chat && at == lastAt)
 		if v.rec.Plan.Shards != nil { // each group has its own order numbers and clock
 			follows = true
 			if e.Request.Cell != last.Request.Cell || v.hasClockJump() {
-				last = Entry{}
+				clock = ledgerClock{}
 			}
 		}
 		switch {
@@ -148,8 +151,8 @@ func (v *verifier) checkLedger() {
 			v.failf("ledger: no client sent %+v", e)
 		case !follows:
 			v.failf("order: %+v was executed after %+v", e, last)
-		case e.Now < last.Now:
-			v.failf("determinism: Now went backwards from %+v to %+v", last, e)
+		case e.Now < clock.earliest(e):
+			v.failf("determinism: Now went backwards from %d to %+v", clock.earliest(e), e)
 		case draws[e.Rand]:
 			v.failf("determinism: %+v repeats the random value of an earlier entry", e)
 		case result != e.Result:
@@ -158,6 +161,7 @@ func (v *verifier) checkLedger() {
 		v.index[e.Request.ID] = k + 1
 		draws[e.Rand] = true
 		last = e
+		clock.advance(e)
 		v.state = append(v.state, cells)
 		if e.Request.Timer > 0 {
 			sent[e.Request.timer().ID] = e.Request.timer()
@@ -319,7 +323,7 @@ func (v *verifier) checkFenced(c Call) {
 	if v.hasClockJump() || v.rec.Plan.Shards != nil { // a reply does not name its shard
 		return
 	}
-	replied := Seen{c.Reply.OrderNum, c.Reply.Now, 0}
+	replied := c.Reply.seen()
 	if c.Request.Read {
 		replied = c.Reply.Saw
 	}
@@ -327,7 +331,7 @@ func (v *verifier) checkFenced(c Call) {
 	// Failovers are sorted by the time at which the new primary started serving.
 	for _, f := range v.rec.Failovers {
 		opened := f.ServingAt.Sub(v.rec.Began)
-		if opened <= turn || f.FirstOrderNum > replied.OrderNum {
+		if opened <= turn || f.FirstOrderNum > v.orderNum(replied) {
 			continue
 		}
 		if c.Ended > opened {

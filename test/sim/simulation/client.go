@@ -274,7 +274,7 @@ func (p Plan) request(d rng, id string, last int64) Request {
 	if d.percent(p.LargePct) {
 		r.Pad = strings.Repeat("x", 50_000+int(unique%300_000))
 	}
-	return p.route(p.resize(r))
+	return p.exempt(p.route(p.resize(r)))
 }
 
 // call makes one call, and records it.
@@ -309,14 +309,15 @@ func (r *run) recordCall(m Call) {
 		return
 	}
 	if r.plan.needsCopies(m) {
-		m.Copies = r.copies.count(m.Reply.OrderNum, r.began.Add(m.Began))
+		m.Copies = r.copies.count(r.coverage.runs.orderNum(m.Reply.seen()), r.began.Add(m.Began))
 		m.MinCopies = r.plan.MinInSync
 		if r.plan.Quorum != nil && m.Copies < len(r.cluster.View().InSync) {
 			r.coverage.add(memberLagged, 1)
 		}
 	} else if r.plan.needsReadCopies(m) {
 		// The write may be old, so a replica may have lost it in any restart since the run began.
-		m.MinCopies, m.Copies = minReadCopies(r.cluster.View()), r.copies.count(m.Reply.Saw.OrderNum, r.began)
+		m.MinCopies = minReadCopies(r.cluster.View())
+		m.Copies = r.copies.count(r.coverage.runs.orderNum(m.Reply.Saw), r.began)
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -175,6 +175,8 @@ func (p Plan) vary(d rng, r Request) Request {
 		r.Method = keyedRead
 	case r.Op != "move" && d.percent(k.PrimaryOnlyPct):
 		r.Method = primaryOnly
+	case p.Ordinary != nil && d.percent(p.Ordinary.DeterministicPct):
+		r.Method = deterministicDo
 	default:
 		r.Method = keyedDo
 	}
@@ -195,7 +197,7 @@ func (p Plan) vary(d rng, r Request) Request {
 	// A saved plan without tasks must draw the same numbers as when it was saved.
 	r.Task = k.TaskPct > 0 && d.percent(k.TaskPct)
 	r.Rollback = d.percent(8) && (r.Op != "move" || r.Nested == oneWay) // other nested calls cannot be undone
-	return r
+	return p.exempt(r)
 }
 
 // confine restricts a stream's request to the stream's only key, if the plan has Keys.
@@ -232,9 +234,12 @@ func (r Request) lockOf(cell int) string {
 	return keyOf(cell)
 }
 
+// timerPrefix begins the ID of a request that a timer executes.
+const timerPrefix = "timer of "
+
 // timer returns the request that r's timer executes.
 func (r Request) timer() Request {
-	return Request{ID: "timer of " + r.ID, Op: "read", Cell: r.Cell,
+	return Request{ID: timerPrefix + r.ID, Op: "read", Cell: r.Cell,
 		Variant: Variant{Method: keyedDo, Effects: r.Effects}}
 }
 

@@ -124,7 +124,8 @@ func (v *verifier) matchRows(c Call) bool {
 		if n > 0 {
 			state[cell] = v.state[v.index[ledger[n-1].Request.ID]][cell]
 		}
-		v.rec.Coverage.add(readOutOfOrder, boolToInt(n < len(ledger) && ledger[n].OrderNum < c.Reply.Saw.OrderNum))
+		skipsEarlier := n < len(ledger) && v.orderNum(ledger[n].seen()) < v.orderNum(c.Reply.Saw)
+		v.rec.Coverage.add(readOutOfOrder, boolToInt(skipsEarlier))
 	}
 	if _, result := state.Apply(r); result != c.Reply.Result {
 		v.failf("inconsistent read: %v saw the ledgers but not the resulting state %v", c, state)

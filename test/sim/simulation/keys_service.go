@@ -41,6 +41,9 @@ func (p Plan) tables() []understudy.Declaration {
 		all = append(all, page)
 	}
 	all = append(all, recent, newestFirst)
+	if p.Ordinary != nil {
+		all = append(all, lastRuns)
+	}
 	if p.Progress != nil {
 		all = append(all, p.Progress.tables()...)
 	}
@@ -84,6 +87,8 @@ func fullMethod(name string) string {
 		return "/simulation.OneWay/" + name
 	case recordedDo:
 		return "/simulation.Storage/" + name
+	case deterministicDo:
+		return "/simulation.Deterministic/" + name
 	}
 	return "/simulation.Keyed/" + name
 }
@@ -104,12 +109,16 @@ const maxEffectTime = 10 * time.Millisecond
 // so a turn that is not atomic and isolated makes them inconsistent.
 func (s *Service) doKeyed(ctx context.Context, e Entry) (string, error) {
 	r := e.Request
-	d := newRNG(s.process, e.OrderNum)
+	if s.hasOrdinary {
+		s.beginRun(ctx, &e)
+	}
+	d := newRNG(s.process, cmp.Or(e.OrderNum, uint64(e.Rand)))
 	s.shuffle(d)
 	if r.Delay > 0 {
 		time.Sleep(d.between(0, r.Delay))
 	}
-	e.Result, e.Effect = s.applyToRows(ctx, r), s.checkFormats(ctx, r)
+	e.Result = s.applyToRows(ctx, r)
+	e.Effect += s.checkFormats(ctx, r)
 	if r.Timer > 0 {
 		setTimers(ctx, r)
 	}
@@ -119,7 +128,9 @@ func (s *Service) doKeyed(ctx context.Context, e Entry) (string, error) {
 	for i := range r.Effects {
 		took := d.between(0, maxEffectTime)
 		result, err := understudy.SideEffect(ctx, fmt.Sprint("effect ", i), func(context.Context) ([]byte, error) {
-			s.coverage.recordEffect(r.ID)
+			if !e.isRun() { // the side effects of a run only read, so the quota may still refuse it
+				s.coverage.recordEffect(r.ID)
+			}
 			time.Sleep(took)
 			return fmt.Append(nil, r.ID, " took ", took), nil
 		})
@@ -156,7 +167,7 @@ func (s *Service) readKeyed(ctx context.Context, r Request, reply Reply) (string
 		if n := s.length(ctx, cell); n > 0 {
 			saw := s.entry(ctx, cell, n-1).seen()
 			reply.Versions[cell] = (Version{n, saw})
-			if saw.OrderNum > reply.Saw.OrderNum {
+			if s.coverage.runs.orderNum(saw) > s.coverage.runs.orderNum(reply.Saw) {
 				reply.Saw = saw
 			}
 		}
@@ -247,6 +258,8 @@ func (s *Service) dump(ctx context.Context) snapshot {
 			}
 		}
 	}
-	slices.SortStableFunc(state.Ledger, func(a, b Entry) int { return cmp.Compare(a.OrderNum, b.OrderNum) })
+	slices.SortStableFunc(state.Ledger, func(a, b Entry) int {
+		return cmp.Compare(s.coverage.runs.orderNum(a.seen()), s.coverage.runs.orderNum(b.seen()))
+	})
 	return state
 }

@@ -203,6 +203,7 @@ func (r *run) restoreSample(t testing.TB) error {
 // replicas and no disks.
 func newFreshRun(t testing.TB, p Plan) *run {
 	p.Disks = journal.InMemory
+	p.StartsEarlier = false // a restore with ordinary handlers must activate their protocol
 	fresh := newRun(p)
 	fresh.t = t
 	fresh.began = time.Now()

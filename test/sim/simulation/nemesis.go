@@ -173,6 +173,8 @@ func (n *nemesis) inject(f Fault, old *storeBackup) (undo func()) {
 		return n.stallRepeatedly(f, hosts[0])
 	case switchQuorum:
 		return n.switchQuorumCommit()
+	case switchRelease:
+		return n.switchRelease()
 	case activate:
 		return n.activateProtocol()
 	case lowBandwidth:

@@ -103,6 +103,8 @@ type Plan struct {
 	DialsSeeds bool `json:",omitempty"`
 	// StartsEarlier gives the group the first protocol, until the fault activate raises it.
 	StartsEarlier bool `json:",omitempty"`
+	// Ordinary makes most handlers ordinary and nondeterministic, or is nil. It requires Keys.
+	Ordinary *Ordinary `json:",omitempty"`
 }
 
 // Scope limits which hosts the faults affect, so that stricter guarantees can be checked.
@@ -201,6 +203,9 @@ func (p Plan) String() string {
 	}
 	if p.Keys != nil {
 		fmt.Fprintf(&b, "  keys %+v\n", *p.Keys)
+	}
+	if p.Ordinary != nil {
+		fmt.Fprintf(&b, "  ordinary handlers %+v\n", *p.Ordinary)
 	}
 	if p.Shards != nil {
 		fmt.Fprintf(&b, "  shards %+v\n", *p.Shards)

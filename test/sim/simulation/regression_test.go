@@ -29,7 +29,7 @@ var faultKinds = []string{
 	"power cut", "disk lost", "disk fails", "disk hangs", "disk full", slowDisk, staleDirectory,
 	"store down", "store partition", "store slow", "store hangs", "late commit",
 	"store emptied", "store rollback", "keys deleted",
-	distant, switchQuorum, stalls, activate,
+	distant, switchQuorum, stalls, activate, switchRelease,
 }
 
 // firstSavedLevel is the level that has the number 0 in a saved plan.

@@ -265,6 +265,9 @@ func (r *run) sendLegacyRequests() {
 		if r.plan.Keys != nil {
 			request.Method = keyedDo
 		}
+		if r.plan.Ordinary != nil { // no replica executes a run again, so none would find the defect
+			request.Method = deterministicDo
+		}
 		r.call(conn, Call{Worker: -1, Host: host, Final: true, Request: request}, recoveryTimeout)
 	}
 	time.Sleep(r.plan.Upgrade.Wait)

@@ -112,6 +112,7 @@ type run struct {
 	coldStates          map[int]snapshot // the final states of cold backups, by replica index
 	visiting            atomic.Bool      // see visitColdBackups
 	quotaLifted         atomic.Bool      // see liftQuotas
+	switches            atomic.Int32     // how often the fault switchRelease has occurred
 	disaster, discarded span             // see Record
 
 	groups []*run        // this run, followed by those of the service's further shards
@@ -449,6 +450,10 @@ func (r *run) start(t testing.TB, log io.Writer) {
 	if p.hasRaces() {
 		interceptors = append(interceptors, authenticateToken)
 	}
+	if p.Ordinary != nil {
+		interceptors = append(interceptors, markIntercepted)
+		opts = append(opts, understudytest.OnCommit(r.coverage.runs.commit))
+	}
 	opts = append(opts, understudytest.ServerOptions(grpc.ChainUnaryInterceptor(interceptors...)),
 		understudytest.ReplicaOptions(replica.WithoutContextValues()))
 	r.startGroup(r, func(n int) *understudytest.Cluster { return r.newCluster(t, n, opts) })
@@ -566,7 +571,7 @@ func (r *run) replicaOptions(host string) (opts []replica.Option) {
 		disk := r.groupOf(host).disks[hostIndex(host)]
 		opts = append(opts, replica.WithJournal(r.withArchive(host, disk.Open())))
 	}
-	return append(opts, r.releaseOptions()...)
+	return slices.Concat(opts, r.ordinaryOptions(), r.releaseOptions())
 }
 
 func (r *run) isPassive(host string) bool { return r.plan.Passive>>hostIndex(host)&1 == 1 }

@@ -26,6 +26,7 @@ var (
 	verbose      = flag.Bool("log", false, "TestSeed: also print the logs of replicas and clients")
 	sharded      = flag.Bool("sharded", false, "make every seed move slots between shards")
 	quorum       = flag.Bool("quorum", false, "give every seed quorum commit")
+	ordinary     = flag.Bool("ordinary", false, "give every seed ordinary handlers")
 	only         = flag.String("only", "", "TestSimulate: skip the seeds whose printed plan does not match this regexp")
 	checkTimeout = flag.Duration("check-timeout", 20*time.Second, "time limit for each linearizability check")
 )
@@ -44,14 +45,28 @@ func TestMain(m *testing.M) {
 // isLivenessSeed reports whether a seed tests liveness, as every third one does.
 func isLivenessSeed(seed uint64) bool { return seed%3 == 0 }
 
-func planOf(seed uint64) Plan {
-	if *quorum {
-		return DrawQuorum(seed, isLivenessSeed(seed))
+// A mode selects the kind of plan that a seed generates.
+type mode struct{ sharded, quorum, ordinary bool }
+
+func selectedMode() mode { return mode{*sharded, *quorum, *ordinary} }
+
+func (m mode) String() string {
+	return fmt.Sprintf("-sharded=%v -quorum=%v -ordinary=%v", m.sharded, m.quorum, m.ordinary)
+}
+
+func (m mode) planOf(seed uint64) Plan {
+	draw := Draw
+	switch {
+	case m.quorum:
+		draw = DrawQuorum
+	case m.sharded:
+		draw = DrawSharded
 	}
-	if *sharded {
-		return DrawSharded(seed, isLivenessSeed(seed))
+
+	if m.ordinary {
+		return DrawOrdinary(seed, isLivenessSeed(seed), draw)
 	}
-	return Draw(seed, isLivenessSeed(seed))
+	return draw(seed, isLivenessSeed(seed))
 }
 
 // runAndCheck runs a plan in a synctest bubble and returns its record and violations.
@@ -70,13 +85,13 @@ func runAndCheck(t *testing.T, p Plan, log io.Writer) (rec Record, found []strin
 const seedTimeout = 5 * time.Minute
 
 // simulate runs a seed, reports its violations, and returns its totals.
-func simulate(t *testing.T, seed uint64) totals {
+func simulate(t *testing.T, m mode, seed uint64) totals {
 	defer hang.Watch(seedTimeout, fmt.Sprint("seed ", seed))()
 	if *workerCount > 0 {
 		summary.Running = seed
 		summary.save(*workerFile)
 	}
-	p := planOf(seed)
+	p := m.planOf(seed)
 	rec, found := runAndCheck(t, p, nil)
 	summary.Running = 0
 	result := totals{Seeds: 1, Calls: len(rec.Calls), Faults: rec.Faults, Virtual: rec.Virtual,
@@ -84,8 +99,8 @@ func simulate(t *testing.T, seed uint64) totals {
 	if len(found) > 0 {
 		result.Failed = []uint64{seed}
 		// The testing package would hold this back until all seeds have run.
-		fmt.Printf("seed %d; to reproduce: make simulate SEED=%d SIMULATEFLAGS='-sharded=%v -quorum=%v'\n%v%s\n",
-			seed, seed, *sharded, *quorum, p, strings.Join(found, "\n"))
+		fmt.Printf("seed %d; to reproduce: make simulate SEED=%d SIMULATEFLAGS='%v'\n%v%s\n",
+			seed, seed, m, p, strings.Join(found, "\n"))
 		t.Fail()
 	}
 	summary.add(result)
@@ -105,11 +120,11 @@ func TestSimulate(t *testing.T) {
 		runWorkers(t, min(*cores, *seeds))
 	} else {
 		for k := uint64(0); k < uint64(*seeds); k += uint64(max(*workerCount, 1)) {
-			if !wanted.MatchString(planOf(*first + k).String()) {
+			if !wanted.MatchString(selectedMode().planOf(*first + k).String()) {
 				continue
 			}
 			t.Run(fmt.Sprint(*first+k), func(t *testing.T) {
-				simulate(t, *first+k)
+				simulate(t, selectedMode(), *first+k)
 			})
 		}
 	}
@@ -125,6 +140,9 @@ func TestSimulate(t *testing.T) {
 	}
 	if *quorum {
 		events = []string{quorumSwitched, memberLagged, thinLinkEvicted, slowHandedOver}
+	}
+	if *ordinary {
+		events = ordinaryEvents
 	}
 	for _, event := range events {
 		if summary.Coverage[event] == 0 {
@@ -149,13 +167,42 @@ func TestFixedSeeds(t *testing.T) {
 	sample := totals{Coverage: map[string]int{}}
 	for _, seed := range fixedSeeds {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
-			sample.add(simulate(t, seed))
+			sample.add(simulate(t, selectedMode(), seed))
 		})
 	}
 	if sample.Seeds < len(fixedSeeds) { // -run has selected some
 		return
 	}
 	for _, event := range progressEvents {
+		if sample.Coverage[event] == 0 {
+			t.Errorf("no seed covered the event %q", event)
+		}
+	}
+}
+
+// fixedOrdinarySeeds has seeds with ordinary handlers, by whether they are sharded. Together they
+// have releases without the option, stock clients, passive backups, a mirror and a restore.
+var fixedOrdinarySeeds = map[bool][]uint64{false: {45, 67, 81}, true: {31}}
+
+// TestFixedOrdinarySeeds is like TestFixedSeeds for ordinary handlers.
+func TestFixedOrdinarySeeds(t *testing.T) {
+	if *seeds > 0 || *seed > 0 {
+		t.Skip("-seed or -seeds selects other seeds")
+	}
+	sample := totals{Coverage: map[string]int{}}
+	all := 0
+	for isSharded, selected := range fixedOrdinarySeeds {
+		all += len(selected)
+		for _, seed := range selected {
+			t.Run(fmt.Sprintf("sharded=%v,seed=%d", isSharded, seed), func(t *testing.T) {
+				sample.add(simulate(t, mode{sharded: isSharded, ordinary: true}, seed))
+			})
+		}
+	}
+	if sample.Seeds < all { // -run has selected some
+		return
+	}
+	for _, event := range ordinaryEvents {
 		if sample.Coverage[event] == 0 {
 			t.Errorf("no seed covered the event %q", event)
 		}
@@ -171,7 +218,7 @@ func TestSeed(t *testing.T) {
 	if *verbose {
 		log = os.Stdout
 	}
-	p := planOf(*seed)
+	p := selectedMode().planOf(*seed)
 	if *save != "" {
 		b, err := json.MarshalIndent(savedForm(p), "", "\t")
 		if err == nil {

@@ -227,7 +227,7 @@ func (s *subscriber) follow(ctx context.Context, conn *grpc.ClientConn, sub *Sub
 			Reply: new(Reply)}
 		if r.plan.needsReadCopies(read) && !isClosed(stop) { // an upgrade may follow stop
 			u.MinCopies = minReadCopies(r.cluster.View())
-			u.Copies = r.copies.count(u.State.Last.OrderNum, r.began)
+			u.Copies = r.copies.count(r.coverage.runs.orderNum(u.State.Last), r.began)
 		}
 		sub.Updates = append(sub.Updates, u)
 		if s.method == everyEvent {

@@ -28,9 +28,12 @@ var payment = understudy.NewTask[*typepb.Type, *wrapperspb.StringValue](paymentN
 
 const paymentName = "payment"
 
+// taskPrefix begins the ID of a request that a function done executes.
+const taskPrefix = "task of "
+
 // task returns the request that the function done of r's task executes.
 func (r Request) task() Request {
-	return Request{ID: "task of " + r.ID, Op: "read", Cell: r.Cell, Variant: Variant{Method: keyedDo}}
+	return Request{ID: taskPrefix + r.ID, Op: "read", Cell: r.Cell, Variant: Variant{Method: keyedDo}}
 }
 
 func (r Request) taskKey() string { return keyOf(r.Cell) + "/" + r.ID }

@@ -17,8 +17,10 @@ var (
 
 	jobTimer = understudy.NewTimer("job")
 	// canceledTimer is due just after jobTimer, whose handler cancels it.
-	canceledTimer = understudy.NewTimer("canceled")
+	canceledTimer = understudy.NewTimer(canceledTimerName)
 )
+
+const canceledTimerName = "canceled"
 
 // timerSucceedsAfter returns the time after r until which the handler of its timer fails.
 func (r Request) timerSucceedsAfter() time.Duration {

@@ -90,7 +90,7 @@ func runWorkers(t *testing.T, n int) {
 				fmt.Sprint("-first=", *first+uint64(i)), fmt.Sprint("-seeds=", *seeds-i),
 				fmt.Sprint("-check-timeout=", *checkTimeout), fmt.Sprint("-worker.count=", n),
 				fmt.Sprint("-sharded=", *sharded), fmt.Sprint("-quorum=", *quorum), "-only="+*only,
-				"-worker.file="+file)
+				fmt.Sprint("-ordinary=", *ordinary), "-worker.file="+file)
 			worker.Stdout = os.Stdout
 			worker.Stderr = os.Stderr
 			p.err = worker.Run()
