@@ -29,8 +29,8 @@ func (p *Primary) holdsReplies(o OrderInfo) bool {
 	return p.h.holdsReplies(o)
 }
 
-// PendingOutcome returns the order number of a request's entry, if that has an outcome and waits for
-// its message. The request's client cannot supply that message. Otherwise it returns 0.
+// PendingOutcome returns the order number of a request's entry, if that has an outcome and waits
+// for its message. The request's client cannot supply that message. Otherwise it returns 0.
 func (b *Backup) PendingOutcome(id MessageID) OrderNum {
 	if o, ok := b.pendingEntry(id); ok && o.HasOutcome {
 		return o.OrderNum

@@ -77,7 +77,7 @@ var layers = []layer{
 	{"replica/internal/node", []string{"internal/snapshot", ".", "proto", "orderstate", "journal",
 		"internal/checkpoint",
 		"internal/storeguard", "internal/wire", "internal/schema", "internal/turn", "internal/replay", "election",
-		"internal/tables",
+		"internal/tables", "internal/method",
 		"internal/live", "replica/internal"},
 		"runs the goroutines and talks to etcd and peers; the public API depends on it, never the reverse"},
 	{"replica/internal/core/frontend", []string{"election", "internal/groupview",

@@ -42,8 +42,8 @@ type Scope struct {
 	Rounds bool
 	// Ordinary is the number of clients, from the first, whose calls have ordinary handlers.
 	Ordinary int
-	// Rollout makes those handlers deterministic at the primaries of even epochs, as while a release
-	// adds or removes the option.
+	// Rollout makes those handlers deterministic at the primaries of even epochs, as while a
+	// release adds or removes the option.
 	Rollout bool
 	// Passive is the number of replicas, from the last, that do not execute as backups.
 	Passive int

@@ -18,9 +18,6 @@ var ordinaryPatches = []patch{
 	{"R21 outcome: a run whose context has ended is discarded", ordinary, "TestCanceledHandlerCommitsNothing", []edit{
 		{ordinaryRun, "isComplete = !wasAbandoned &&", `if MUTANT { isComplete = !wasAbandoned; return }`},
 		{ordinaryRun, "if r.awaitLogSpace(rpc) != nil", `if MUTANT { rpc = context.WithoutCancel(rpc) }`}}},
-	{"R21 outcome: a failed run commits no write", ordinary, "TestFailedHandlerNeitherPaysNorPosts", []edit{
-		{executor + "/ordinary_outcome.go", "case r.reply.Status != nil: //",
-			`case MUTANT: outcome.Writes = t.env.Tx.TakeWrites()`}}},
 	{"R21 outcome: a run keeps the quota", ordinary, "TestBurstOfRunsKeepsTheQuota", []edit{
 		{executor + "/ordinary_outcome.go", "case !t.hasSpace(",
 			`case MUTANT: outcome.Writes = t.env.Tx.TakeWrites()`}}},

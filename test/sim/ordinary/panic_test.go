@@ -56,7 +56,9 @@ func TestPanicReachesTheRecoveryInterceptorOnceWithItsStack(t *testing.T) {
 	t.Parallel()
 	for position, option := range map[string]func(grpc.UnaryServerInterceptor) grpc.ServerOption{
 		"before the library": grpc.UnaryInterceptor,
-		"after the library":  func(i grpc.UnaryServerInterceptor) grpc.ServerOption { return grpc.ChainUnaryInterceptor(i) },
+		"after the library": func(i grpc.UnaryServerInterceptor) grpc.ServerOption {
+			return grpc.ChainUnaryInterceptor(i)
+		},
 	} {
 		t.Run(position, func(t *testing.T) {
 			forEach(t, routes, func(t *testing.T, dial route) {

@@ -13,11 +13,12 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/state/replies"
 )
 
-// An outcome is what a run has produced: its writes and its reply. Every replica applies it in place
-// of the handler, whatever its own options, so releases may differ in what their handlers compute.
+// An outcome is what a run has produced: its writes and its reply. Every replica applies it in
+// place of the handler, whatever its own options, so releases may differ in what their handlers
+// compute.
 
-// encodeOutcome sets the turn's outcome and the message of its entry. It fails if the request leaves
-// no room for an outcome.
+// encodeOutcome sets the turn's outcome and the message of its entry. It fails if the request
+// leaves no room for an outcome.
 func (r *ordinaryRun) encodeOutcome() error {
 	t := r.t
 	outcome := &pb.Outcome{Skipped: r.isSkipped}

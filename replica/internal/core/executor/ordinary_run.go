@@ -257,8 +257,8 @@ func (t *Turn) reenterStep(rpc context.Context) error {
 	})
 }
 
-// IsRunCurrent reports whether a run's outcome may still be ordered, as far as the replicated values
-// go that its keys do not protect. No entry may be ordered meanwhile.
+// IsRunCurrent reports whether a run's outcome may still be ordered, as far as the replicated
+// values go that its keys do not protect. No entry may be ordered meanwhile.
 func (t *Turn) IsRunCurrent() bool {
 	// Events that the handler has appended could have the numbers of lost ones.
 	hasSameLoss := t.discarded.GetLostUpTo() == t.m.Discarded().GetLostUpTo()

@@ -126,8 +126,8 @@ func (t *Turn) admitRun() bool {
 	return t.enterGuard(execution)
 }
 
-// isCallSkipped reports whether an operator has skipped the turn's request. Applying an outcome runs
-// no user code, and so needs no Guard.
+// isCallSkipped reports whether an operator has skipped the turn's request. Applying an outcome
+// runs no user code, and so needs no Guard.
 func (t *Turn) isCallSkipped() bool {
 	if t.outcome != nil {
 		return t.outcome.GetSkipped()

@@ -73,8 +73,8 @@ func (s *Server) interceptForwarded(
 	ctx context.Context, req any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler,
 ) (any, error) {
 	// During an upgrade, only one of the two replicas may consider the method read-only. If that is
-	// the entry replica, it has skipped its checks of a write, so serveForwardedRead must refuse the
-	// call.
+	// the entry replica, it has skipped its checks of a write, so serveForwardedRead must refuse
+	// the call.
 	c := callFrom(ctx)
 	needsContext := c.invocation.Method.ReadOnly || c.hasReader()
 	if needsContext && c.invocation.Method != readIndexMethod {

@@ -44,8 +44,9 @@ func retryMarksOf(arrived func(key string) []string) retryMarks {
 	}
 }
 
-// identifyWrite adds to caller, the metadata for the handler, what identifies a stock client's write
-// across retries. It refuses a write that could execute twice. ctx has passed the interceptors.
+// identifyWrite adds to caller, the metadata for the handler, what identifies a stock client's
+// write across retries. It refuses a write that could execute twice. ctx has passed the
+// interceptors.
 func (s *Server) identifyWrite(
 	ctx context.Context, m *executor.Method, caller metadata.MD, marks retryMarks,
 ) (metadata.MD, error) {
@@ -142,7 +143,8 @@ func (r *forwardedRead) prepareWrite(
 ) (caller metadata.MD, err error) {
 	caller = i.Caller
 	if r.unverified {
-		// The entry replica invites a retry if a key has arrived, even if an interceptor removes it.
+		// The entry replica invites a retry if a key has arrived, even if an interceptor removes
+		// it.
 		if len(caller[wire.IdempotencyKey]) == 0 {
 			caller = withValues(caller, wire.IdempotencyKey, c.invocation.Caller[wire.IdempotencyKey]...)
 		}

@@ -112,8 +112,8 @@ func (pr *Primary) Propose(ctx context.Context, c *pb.Command) (orderstate.Order
 // command. If it returns false, ProposeTurn appends nothing and returns nil. No entry is ordered
 // while accept runs, so it must neither block nor call the member.
 //
-// An ordinary handler runs between accept and its entry, whose order number is not known yet. accept
-// then receives that of the last entry.
+// An ordinary handler runs between accept and its entry, whose order number is not known yet.
+// accept then receives that of the last entry.
 func (pr *Primary) ProposeTurn(
 	t *executor.Turn, accept func(k orderstate.OrderNum, nowUs int64, outages *timers.Outages) bool,
 ) error {

@@ -52,7 +52,8 @@ func (pr *Primary) mayOrder(t *executor.Turn) bool {
 		return false
 	case pr.hasLogEnded():
 		// The primary has promised a stopping backup that the log ends here. No backup would
-		// acknowledge a further entry, and the primary could not write its checkpoint when it stops.
+		// acknowledge a further entry, and the primary could not write its checkpoint when it
+		// stops.
 		return false
 	case t.HasRun():
 		// A handover lets the running handlers finish, or the successor would run them again.
