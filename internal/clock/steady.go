@@ -47,6 +47,12 @@ func (s *Steady) Next(floor int64) int64 {
 	return s.last
 }
 
+// Peek returns what Next would return, but does not raise later results.
+func (s *Steady) Peek(floor int64) int64 {
+	copied := *s
+	return copied.Next(floor)
+}
+
 type wallKey struct{}
 
 // WithWall returns a context that makes replica.New use wall instead of time.Now, so that tests can

@@ -26,7 +26,7 @@ type groupTime struct {
 	isKnown  bool // a primary has sent or determined it
 	isSkewed bool // the wall clock differed from it at the last reading
 
-	nextWarningAt time.Duration // see warnIfAhead
+	nextWarningAt time.Duration // see warnIfAhead and warnIfTimestampsAreAhead
 
 	peers map[*membership.Peer]clock.Reading // their wall clocks, as they last reported
 }
@@ -135,11 +135,28 @@ func (pr *Primary) CheckTime() {
 		}
 	}
 
+	if pr.serving {
+		pr.warnIfTimestampsAreAhead()
+	}
+
 	// A correction may need an entry. None can be ordered once the primary has promised a successor
 	// or a stopping backup that the log ends here (isHoldingResults).
 	if pr.serving && !pr.isOver() && !pr.isHoldingResults() {
 		_ = pr.adjustTime(pr.Ctx) // fails only if the epoch has ended
 	}
+}
+
+// warnIfTimestampsAreAhead repeats a warning for as long as the timestamps, which never decrease,
+// are ahead of the group's time. The warning of the step back alone would read as a repair.
+func (pr *Primary) warnIfTimestampsAreAhead() {
+	m := pr.m
+	ahead := time.UnixMicro(pr.steady.Peek(pr.state.History().LastTime())).Sub(m.readTime())
+	if ahead <= clock.Tolerance || m.Clock() < m.time.nextWarningAt {
+		return
+	}
+	m.time.nextWarningAt = m.Clock() + clockWarningInterval
+	m.Log.Warn("understudy.Now is ahead of the clocks, and runs at half speed until they catch up",
+		"ahead", ahead.Round(time.Second))
 }
 
 // startTime determines the time of a group that has restarted. If its clock shows a gap, a primary
