@@ -61,6 +61,7 @@ func trade(ctx context.Context, taker, maker *pb.Order) *pb.Trade {
 		TakerSide:  taker.Side,
 	}
 	trades.Append(ctx, understudy.Key(taker.Symbol), t)
+	ledger.Put(ctx, understudy.Key(taker.Symbol, t.Number), t, understudy.TTL(ledgerTTL))
 	return t
 }
 

@@ -26,6 +26,7 @@ const (
 	maxTTL       = 365 * 24 * time.Hour
 	maxTrades    = 1000 // of one Place call, which limits its time and the size of its response
 	keepTrades   = 10_000
+	ledgerTTL    = 24 * time.Hour // must outlast any outage of the archive or the mirror
 	depthLevels  = 10
 )
 
@@ -39,6 +40,10 @@ var (
 	trades   = understudy.NewTopic[*pb.Trade]("trades", "number", keepTrades)
 	expiry   = understudy.NewTimer("expiry") // symbol/id
 
+	// The topic keeps only the newest trades, so a mirror would miss those that come and go while
+	// the archive is down. The ledger keeps each for long enough.
+	ledger = understudy.NewTable[*pb.Trade]("ledger") // symbol/number
+
 	// The numbers of a topic jump ahead after a restore. A counter would repeat its IDs, and a
 	// trader would cancel the wrong order.
 	lastID = understudy.NewTopic[*wrapperspb.UInt64Value]("last-id", "value", 1) // symbol
@@ -49,7 +54,7 @@ var (
 
 	// Tables lists the service's state.
 	Tables = []understudy.Declaration{
-		Balances, supply, lastID, Orders, levels, trades, expiry.Handle(expire), highestFirst, lowestFirst,
+		Balances, supply, lastID, Orders, levels, trades, ledger, expiry.Handle(expire), highestFirst, lowestFirst,
 	}
 )
 

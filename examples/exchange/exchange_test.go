@@ -203,6 +203,27 @@ func TestOrderWithTooManyTradesIsRolledBack(t *testing.T) {
 	})
 }
 
+func TestLedgerKeepsTradesThatHaveLeftTheTopic(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		u := release.StartUnit(t)
+		m := fund(t.Context(), t, u.Dial("client"))
+		made := m.place(sell(5, 100), buy(5, 100))[0]
+		for range keepTrades {
+			trades.Append(u.Context(), symbol, new(pb.Trade))
+		}
+
+		key := understudy.Key(symbol, made.Number)
+		m.wantCode(u.Advance(ledgerTTL-time.Minute), codes.OK)
+		if kept, _ := ledger.Get(u.Context(), key); !proto.Equal(kept, made) {
+			t.Errorf("the ledger has {%v}, want {%v}", kept, made)
+		}
+		m.wantCode(u.Advance(time.Minute), codes.OK)
+		if _, ok := ledger.Get(u.Context(), key); ok {
+			t.Error("the trade has not expired")
+		}
+	})
+}
+
 func TestInvalidOrdersAreRejected(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := newMarket(t)
