@@ -119,6 +119,37 @@ func ExampleIndex() {
 	// ada/home 7
 }
 
+// The first page of an index has no bound. After(0, "") would skip every count above 0.
+func ExampleAfter() {
+	call, stop := serveTable(func(ctx context.Context, user string) error {
+		for page, count := range map[string]int64{"home": 7, "help": 1, "cart": 30, "news": 7, "jobs": 0} {
+			visits.Put(ctx, understudy.Key(user, page), wrapperspb.Int64(count))
+		}
+
+		var bound understudy.ScanOption // the zero value selects all rows
+		for {
+			var page []understudy.Path
+			for key, count := range mostVisited.Scan(ctx, understudy.Key(user), bound) {
+				page = append(page, key)
+				bound = understudy.After(count.Value, key) // a service puts both into its page token
+				if len(page) == 2 {
+					break
+				}
+			}
+			if len(page) == 0 {
+				return nil
+			}
+			fmt.Println(page)
+		}
+	}, replica.WithKey(testpb.TestService_Ping_FullMethodName, "value"))
+	defer stop()
+	must(call("ada"))
+	// Output:
+	// [ada/cart ada/home]
+	// [ada/news ada/help]
+	// [ada/jobs]
+}
+
 // With a key option, a handler that waits blocks only its own key.
 func ExampleTable_keys() {
 	waiting := make(chan struct{})

@@ -33,7 +33,8 @@ type Index[V proto.Message] struct {
 //
 // A field is a scalar, an enum, a google.protobuf.Timestamp or a google.protobuf.Duration. It may
 // be nested, as in "owner.name", but not repeated. A leading "-" sorts it in descending order. A
-// field that is not set has its default value. Several rows may have equal values.
+// field that is not set has its default value, which for a timestamp is the start of 1970; see
+// [Before]. NaN sorts below all numbers. Several rows may have equal values.
 //
 // replica.New fails if a field is unknown or unsuitable, or if t is not declared too.
 func NewIndex[V proto.Message](t *Table[V], depth int, fields ...string) *Index[V] {
@@ -77,11 +78,16 @@ func Equal(values ...any) ScanOption {
 // After selects the rows that sort after the given values, for which no row has to exist.
 //
 // To paginate, pass the remaining fields and the key of the previous page's last row. An empty row
-// key includes all rows with those fields, so an empty page token selects the first page. Any other
-// row key must be a whole key at or below the scanned one, or the call fails with InvalidArgument.
-// A page token therefore cannot reach other rows, and it is safe to convert one to a [Path]:
+// key includes all rows with those fields, so After(x, "") also selects the rows that equal x. Any
+// other row key must be a whole key at or below the scanned one, or the call fails with
+// InvalidArgument. A page token therefore cannot reach other rows, and it is safe to convert one to
+// a [Path]:
 //
 //	jobs.Scan(ctx, understudy.Key(req.Queue), understudy.After(understudy.Path(req.PageToken)))
+//
+// An empty token selects the first page only if no field precedes it. A field's zero value is a
+// bound like any other, and would skip the rows that sort before it. For the first page of an
+// index, pass the zero [ScanOption] instead, as the example does.
 //
 // A row key of type string counts as that conversion. To start after a name, pass a [Key].
 func After(values ...any) ScanOption {
@@ -89,6 +95,9 @@ func After(values ...any) ScanOption {
 }
 
 // Before is like [After] for the rows that sort before the given values.
+//
+// A timestamp that is not set sorts as the start of 1970, so Before(cutoff) selects its row too.
+// To select only the rows that have a time, add After(time.Unix(0, 0)).
 func Before(values ...any) ScanOption {
 	return ScanOption{func(q *tables.Query) { q.Before = values }}
 }
