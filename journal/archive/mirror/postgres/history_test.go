@@ -75,3 +75,15 @@ func TestDocumentedQueryFindsEveryRowThatOutlastsAGap(t *testing.T) {
 	d.expect(query+" ORDER BY 1",
 		"1-before|7\n2-expires-in-gap|7\n3-spans-gap|7\n4-added-in-gap|7\n5-added-in-gap-and-expired|7\n6-after|7")
 }
+
+func TestDocumentedErasureFindsNamesAndIntegers(t *testing.T) {
+	d := newDatabase(t)
+	d.tables["orders"] = newRowType(t, "account string")
+	d.commit(mirror.Change{Table: "orders", Key: "order", After: []byte{}})
+	for _, account := range []any{"eve", 42, "ada", 420} {
+		d.commit(mirror.Change{Table: "balances", Key: understudy.Key(account, "USD"), After: []byte{}})
+	}
+
+	d.query(strings.ReplaceAll(documentedSQL(t, "guides/mirror.md", "Erase a person"), "exchange", "SERVICE"))
+	d.expect(`SELECT _key FROM SERVICE_history.balances ORDER BY _id`, "ada/USD\n00000000000000000420/USD")
+}
