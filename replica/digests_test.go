@@ -37,7 +37,8 @@ func TestMismatchNamesMethodAndEntry(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		var log logBuffer
-		c := startPings(t, mapOrderError, understudytest.Logger(slog.New(slog.NewTextHandler(&log, nil))))
+		c := startPings(t, mapOrderError, understudytest.AllowMismatches(),
+			understudytest.Logger(slog.New(slog.NewTextHandler(&log, nil))))
 		conn := c.Dial("client")
 		mustSend(t, conn, "first")
 		before := c.View().InSync
@@ -71,7 +72,8 @@ func TestOtherBuildMayDifferInErrorText(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		var log logBuffer
-		c := startPings(t, mapOrderError, understudytest.Logger(slog.New(slog.NewTextHandler(&log, nil))),
+		c := startPings(t, mapOrderError, understudytest.AllowMismatches(),
+			understudytest.Logger(slog.New(slog.NewTextHandler(&log, nil))),
 			understudytest.EachReplica(func(host string) []replica.Option {
 				return []replica.Option{pingStreams,
 					replica.WithBuild(uint64(len(host)) + uint64(host[len(host)-1]))}

@@ -128,7 +128,7 @@ func withWallets(t *testing.T, n int, d disks.Durability, test func(*testing.T, 
 		}, understudytest.Logger(slog.New(slog.NewTextHandler(&g.log, nil))), understudytest.Journals(d),
 			understudytest.Level(understudy.Stable), understudytest.EachReplica(func(host string) []replica.Option {
 				return []replica.Option{replica.WithBuild(1 + g.builds[host])}
-			}))
+			}), understudytest.AllowMismatches())
 		g.conn = g.Dial("client")
 		defer func() {
 			if t.Failed() {

@@ -282,7 +282,7 @@ func TestFailedApplyWriteIsRepaired(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		g := startNotes(t, func(ctx context.Context, n *notes, text string) (string, error) {
 			return "", n.record(ctx, text)
-		}, primaryOnlyNotes)
+		}, primaryOnlyNotes, understudytest.AllowMismatches())
 		g.State(1).(*notes).failing.Store(true)
 		g.mustCall(addNote, "a")
 		time.Sleep(2 * time.Second)
@@ -334,7 +334,7 @@ func TestFailedLogReplayKeepsTheOldInstance(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		g := startNotes(t, func(_ context.Context, n *notes, text string) (string, error) {
 			return rand.Text(), n.ApplyWrite([]byte(text))
-		}, understudytest.LogReplay(1<<20))
+		}, understudytest.LogReplay(1<<20), understudytest.AllowMismatches())
 		g.mustCall(addNote, "a")
 		g.mustCall(addNote, "b")
 		time.Sleep(time.Second) // so that no donor has a log that ends before the calls
@@ -373,7 +373,7 @@ func TestFullReplayLogRejectsWritesButAllowsJoins(t *testing.T) {
 
 func TestStatelessReplicaWithStateIsNotElected(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		g := startNotes(t, appendNote, understudytest.Stateless())
+		g := startNotes(t, appendNote, understudytest.Stateless(), understudytest.AllowMismatches())
 		g.mustCall(addNote, "a")
 		g.AwaitExecuted()
 		g.restart(1, 2)

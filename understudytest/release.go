@@ -95,6 +95,7 @@ func (c *Cluster) Deploy(r Release, replicas ...int) error {
 // Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func (c *Cluster) StartRelease(i int, r Release) {
 	c.t.Helper()
+	c.allowLaterMismatches() // the test decides whether two releases must agree
 	c.nodes[i].release = &r
 	c.Start(i)
 }

@@ -77,7 +77,7 @@ func TestBackupResyncsFromPrimaryAfterDigestMismatch(t *testing.T) {
 				snapshots = append(snapshots, h.host)
 				return h.ledger.Snapshot()
 			}
-		}))
+		}), understudytest.AllowMismatches())
 		conn := c.Dial("client")
 		snapshots = nil
 		if _, err := add(t.Context(), conn, "apples"); err != nil {

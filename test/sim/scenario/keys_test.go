@@ -417,7 +417,7 @@ func TestKeysDivergenceIsFoundAndRepaired(t *testing.T) {
 				wait()
 				g.want(rowsGet, "a,undeclared", "", "1")
 				g.wantEffects(1)
-			})
+			}, understudytest.AllowMismatches())
 		})
 	}
 }

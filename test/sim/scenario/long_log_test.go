@@ -220,6 +220,7 @@ func TestReplayIsVerifiedAlsoWhereTheLogIsNotInMemory(t *testing.T) {
 		g.write(largeState)
 		g.kill(0)
 		g.skew.Store(1)
+		understudytest.AllowMismatches()(g.Cluster)
 		g.Start(0)
 		awaitStatus(t, g.Cluster, 0, time.Minute, func(s replica.Status) bool { return s.Quarantine != "" })
 	})

@@ -15,6 +15,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/testutil/fakedisk"
 	disks "github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/replica"
+	"github.com/understudy-rpc/understudy/understudytest"
 )
 
 // forEachMode runs f on a group that holds the item "a": with active backups, with MinInSync 2, and
@@ -126,6 +127,7 @@ func TestSkipSurvivesUpgrade(t *testing.T) {
 
 func TestSkipOfAcknowledgedCallNeedsPromotion(t *testing.T) {
 	forEachMode(t, func(g *scriptGroup, _ func()) {
+		understudytest.AllowMismatches()(g.Cluster)
 		g.run("code add:x")
 		g.run("add:b")
 		time.Sleep(time.Second)
@@ -142,6 +144,7 @@ func TestCrashLoopEndsWithFixedRelease(t *testing.T) {
 	for fix, items := range map[string]string{"once:b once:c": "a b c", "reject": "a"} {
 		t.Run(fix, func(t *testing.T) {
 			forEachMode(t, func(g *scriptGroup, upgrade func()) {
+				understudytest.AllowMismatches()(g.Cluster)
 				g.code.Store(wrapperspb.String("once:b once:c die"))
 				g.begin("code")
 				g.awaitPoison()

@@ -456,6 +456,8 @@ func (r *run) start(t testing.TB, log io.Writer) {
 	}
 	opts = append(opts, understudytest.ServerOptions(grpc.ChainUnaryInterceptor(interceptors...)),
 		understudytest.ReplicaOptions(replica.WithoutContextValues()))
+	opts = append(opts, understudytest.AllowMismatches()) // a plan can have a release with a defect
+
 	r.startGroup(r, func(n int) *understudytest.Cluster { return r.newCluster(t, n, opts) })
 	if p.Replace {
 		r.replaceGroup()

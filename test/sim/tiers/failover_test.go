@@ -197,7 +197,7 @@ func TestQuarantineNamesNestedRequests(t *testing.T) {
 				}
 				return next(ctx, method, req, reply, conn, opts...)
 			}))
-		})
+		}, understudytest.AllowMismatches())
 		mustCall(t, atBackup(p.front, 3), "AddThere", "a")
 
 		await(t, "a quarantine", func() bool { return p.front.Replica(2).Status().Quarantine != "" })
