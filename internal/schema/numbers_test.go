@@ -405,7 +405,8 @@ func evolve(t *testing.T, r *rand.Rand, outcomes map[string]int) {
 		conflict := refusal(record, next.release)
 		outcomes[fmt.Sprint(strings.Join(names, ", "), ": ", conflict == nil)]++
 		if conflict != nil {
-			if !slices.ContainsFunc(e.suspects, func(m member) bool { return strings.Contains(conflict.Text, m.name) }) {
+			isNamed := func(m member) bool { return strings.Contains(conflict.Text, m.name) }
+			if !slices.ContainsFunc(e.suspects, isNamed) {
 				t.Fatalf("the refusal names no cause: %s\n%s", conflict.Text, step)
 			}
 			continue

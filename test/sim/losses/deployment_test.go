@@ -322,7 +322,8 @@ func (d *deployment) dialPeer(r election.Replica) (*grpc.ClientConn, error) {
 func (d *deployment) adopt() {
 	d.shop.Primary()
 	if d.far != nil {
-		m := mover.New(mover.Config{Service: "shop", Store: d.shop.Store(), Dial: d.dialPeer, UnsentCalls: mover.SendCalls})
+		m := mover.New(mover.Config{Service: "shop", Store: d.shop.Store(), Dial: d.dialPeer,
+			UnsentCalls: mover.SendCalls})
 		defer m.Close()
 		for _, g := range []*understudytest.Cluster{d.shop, d.far} {
 			_, err := m.Adopt(d.t.Context(), g.Group())

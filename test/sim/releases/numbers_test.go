@@ -73,7 +73,8 @@ func TestReleaseThatWouldMisreadRowsIsRefusedOnEveryWayIn(t *testing.T) {
 				other := change.next.Start(t, 1, understudytest.Journals(journal.Sync))
 				other.Kill(0)
 				other.LoseDisk(0)
-				if err := other.RestoreSnapshot(0, snapshot)(); err == nil || !strings.Contains(err.Error(), change.cause) {
+				err = other.RestoreSnapshot(0, snapshot)()
+				if err == nil || !strings.Contains(err.Error(), change.cause) {
 					t.Errorf("the restore has returned %v, want a refusal with %q", err, change.cause)
 				}
 			})

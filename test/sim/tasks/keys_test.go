@@ -52,7 +52,9 @@ func (l *ledger) retryAfterFix(method, key string, fail func() error) codes.Code
 
 func TestTaskOutlivesABugOfItsReceiverButNotARefusal(t *testing.T) {
 	t.Parallel()
-	for name, opts := range map[string][]replica.Option{"deterministic": nil, "ordinary": {replica.WithOrdinaryHandlers()}} {
+	for name, opts := range map[string][]replica.Option{
+		"deterministic": nil, "ordinary": {replica.WithOrdinaryHandlers()},
+	} {
 		t.Run(name, func(t *testing.T) {
 			inBubble(t, func(t *testing.T) {
 				l := startLedger(t, opts...)
@@ -80,7 +82,8 @@ func TestTaskOutlivesABugOfItsReceiverButNotARefusal(t *testing.T) {
 func TestEarlierProtocolStoresABugForATask(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		useBuild(t, format.TaskErrorProtocol-1)
-		if got := startLedger(t).retryAfterFix(keyed, "key", func() error { return errors.New("bug") }); got != codes.Unknown {
+		got := startLedger(t).retryAfterFix(keyed, "key", func() error { return errors.New("bug") })
+		if got != codes.Unknown {
 			t.Errorf("the retry has the code %v", got)
 		}
 	})
@@ -190,7 +193,7 @@ func TestKeysOfEverySlotAreCopiedOnce(t *testing.T) {
 			t.Errorf("the second move has copied %d bytes, and returned %v", bytes, err)
 		}
 
-		// The key belongs to a request from before the change, so only its record can refuse this one.
+		// A request from before the change has used the key, so only its record can refuse this.
 		l.wantCode(l.callAsTask(keyless, "fill1", l.request("bob", nil)), codes.InvalidArgument)
 	})
 }
@@ -243,7 +246,8 @@ func TestFullSpaceForKeysStallsOnlyOneWayCallsThatNeedItAndShowsTheCause(t *test
 			s.RegisterService(&inboxDesc, &received)
 		}
 		l.Cluster = r.Start(t, 1, understudytest.Name("ledger"),
-			understudytest.ReplicaOptions(replica.WithPrincipal(replica.Anonymous), replica.WithStateQuota(ledgerQuota)))
+			understudytest.ReplicaOptions(replica.WithPrincipal(replica.Anonymous),
+				replica.WithStateQuota(ledgerQuota)))
 		l.conn = l.Dial("client")
 
 		var toLedger *grpc.ClientConn
