@@ -15,7 +15,6 @@ import (
 	"github.com/understudy-rpc/understudy/internal/testutil/fakedisk"
 	disks "github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/replica"
-	"github.com/understudy-rpc/understudy/understudytest"
 )
 
 // forEachMode runs f on a group that holds the item "a": with active backups, with MinInSync 2, and
@@ -127,7 +126,6 @@ func TestSkipSurvivesUpgrade(t *testing.T) {
 
 func TestSkipOfAcknowledgedCallNeedsPromotion(t *testing.T) {
 	forEachMode(t, func(g *scriptGroup, _ func()) {
-		understudytest.AllowMismatches()(g.Cluster)
 		g.run("code add:x")
 		g.run("add:b")
 		time.Sleep(time.Second)
@@ -144,7 +142,6 @@ func TestCrashLoopEndsWithFixedRelease(t *testing.T) {
 	for fix, items := range map[string]string{"once:b once:c": "a b c", "reject": "a"} {
 		t.Run(fix, func(t *testing.T) {
 			forEachMode(t, func(g *scriptGroup, upgrade func()) {
-				understudytest.AllowMismatches()(g.Cluster)
 				g.code.Store(wrapperspb.String("once:b once:c die"))
 				g.begin("code")
 				g.awaitPoison()

@@ -157,7 +157,8 @@ func newScriptGroup(t *testing.T, callee *scriptGroup, d disks.Durability, opts 
 		return append(slices.Clone(opts), replica.WithJournal(g.disks[starting].Open()))
 	}), understudytest.WallClocks(func(string) func() time.Time {
 		return func() time.Time { return time.Now().Add(time.Duration(g.skew.Load())) }
-	}), understudytest.Level(understudy.Stable), understudytest.Logger(verbose))
+	}), understudytest.Level(understudy.Stable), understudytest.Logger(verbose),
+		understudytest.AllowMismatches()) // a script can change between restarts, or be skipped
 	return g
 }
 

@@ -343,7 +343,7 @@ func TestStateComparisonWaitsForSlowSnapshot(t *testing.T) {
 				time.Sleep(12 * time.Second)
 				return h.ledger.Snapshot()
 			}
-		}), log.option())
+		}), log.option(), understudytest.AllowMismatches())
 		if _, err := add(t.Context(), c.Dial("client"), "x"); err != nil {
 			t.Fatal(err)
 		}
