@@ -184,6 +184,17 @@ func (e *election) Problem(ctx context.Context) error {
 	return nil
 }
 
+// ProbeWrite returns why the store would refuse a write of the record, or nil if it would accept
+// one. It changes nothing. ok is false if the Backend cannot tell, as after a timeout.
+func (e *election) ProbeWrite(ctx context.Context) (ok bool, refusal error) {
+	if p, canProbe := e.backend.(interface {
+		ProbeWrite(context.Context) (bool, error)
+	}); canProbe {
+		return p.ProbeWrite(ctx)
+	}
+	return false, nil
+}
+
 // WatchError returns why Watch is currently failing, or nil. It does not block.
 func (e *election) WatchError() error { return *cmp.Or(e.watchErr.Load(), new(error)) }
 

@@ -95,6 +95,8 @@ func (s *fakeServer) RoundTrip(req *http.Request) (*http.Response, error) {
 		return respond(http.StatusOK, old), nil
 	case o.ResourceVersion != "" && o.ResourceVersion != old.ResourceVersion, o.UID != "" && o.UID != old.UID:
 		return respondError(apierrors.NewConflict(schema.GroupResource{}, name, nil)), nil
+	case req.URL.Query().Has("dryRun"):
+		return respond(http.StatusOK, o), nil
 	}
 	o.ResourceVersion = old.ResourceVersion
 	if !reflect.DeepEqual(o, old) { // a no-op keeps the version

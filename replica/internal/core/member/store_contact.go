@@ -37,6 +37,28 @@ func (m *State) StoreCheckDue() bool {
 	return m.primary() == nil && m.contact.IsReadDue(m.Clock())
 }
 
+// ShouldProbeStore reports whether this replica must check that the store accepts writes. A backup
+// leaves that to a primary that serves, unless it has to learn that a refusal has ended.
+func (m *State) ShouldProbeStore() bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.primary() != nil || !m.isServing() || m.refusal != nil
+}
+
+// RecordStoreRefusal records why the store refuses writes, or nil if it accepts them.
+func (m *State) RecordStoreRefusal(err error) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	switch {
+	case m.refusal == nil && err != nil:
+		m.Log.During(logs.Outage).Warn("the store refuses writes; do not restart replicas until it accepts them",
+			"err", err)
+	case m.refusal != nil && err == nil:
+		m.Log.Info("the store accepts writes again")
+	}
+	m.refusal = err
+}
+
 // ShouldReplacePrimary reports whether the primary counts as failed although it responds.
 func (m *State) ShouldReplacePrimary() bool {
 	m.mu.Lock()
@@ -59,6 +81,8 @@ func (m *State) storeOutageReason() string {
 		return "it cannot read etcd: " + m.contact.Err().Error()
 	case m.contact.IsPrimaryCutOff():
 		return "the primary cannot read etcd"
+	case m.refusal != nil:
+		return "no failover is possible, because the store refuses writes: " + m.refusal.Error()
 	}
 	return ""
 }
