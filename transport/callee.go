@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"path"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -110,7 +111,7 @@ func (to *callee) GroupName() string { return to.c.name }
 func (to *callee) Shard(name string) turn.Callee {
 	service, group, isShard := strings.Cut(name, shardSeparator)
 	switch home := to.c.home.callee.Load(); {
-	case service != home.name:
+	case path.Base(service) != path.Base(home.name): // a restored group may have another prefix
 		return nil
 	case !isShard || home.IsClosed():
 		return home

@@ -3,6 +3,7 @@ package nested
 import (
 	"context"
 	"fmt"
+	"path"
 	"slices"
 	"sync"
 
@@ -48,6 +49,21 @@ func (cs *Callees) Declare(c turn.Callee) {
 // Declared returns the names of the groups that were passed to Declare.
 func (cs *Callees) Declared() []string { return slices.Clone(cs.declared) }
 
+// Resolve returns the one of the declared names that the target of a stored call means, and whether
+// there is one. It otherwise returns target. A name includes the prefix of the group's keys in the
+// store, which may differ after a restore.
+func Resolve(declared []string, target string) (name string, ok bool) {
+	if slices.Contains(declared, target) {
+		return target, true
+	}
+	for _, name := range declared {
+		if path.Base(name) == path.Base(target) {
+			return name, true
+		}
+	}
+	return target, false
+}
+
 // checkDeclared fails unless c's group was declared. A replica that receives a one-way call with a
 // checkpoint, a slot or a logged write would otherwise have no connection on which to deliver it.
 func (cs *Callees) checkDeclared(c turn.Callee) error {
@@ -76,7 +92,7 @@ func (cs *Callees) find(name string) turn.Callee {
 		if c.IsClosed() {
 			continue
 		}
-		if shard := c.Shard(name); shard != nil {
+		if shard := c.Shard(name); shard != nil && shard.Name() == name {
 			return shard
 		}
 	}

@@ -71,7 +71,7 @@ const commonName = "understudyctl's test"
 // generateCert creates a self-signed client and server certificate for 127.0.0.1.
 func (env *testEnv) generateCert() {
 	env.t.Helper()
-	template := testcert.Template("replica", "127.0.0.1", "test")
+	template := testcert.Template("replica", "127.0.0.1", "test", "ledger")
 	template.Subject.CommonName = commonName
 	env.cert = testcert.SelfSigned(template)
 	env.tlsDir = env.writeTLSDir(env.cert)
