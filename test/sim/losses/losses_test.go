@@ -14,6 +14,7 @@ import (
 
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/internal/testutil/hang"
+	"github.com/understudy-rpc/understudy/replica"
 )
 
 func TestMain(m *testing.M) { os.Exit(hang.Run(m)) }
@@ -226,4 +227,19 @@ func TestRetriesReleaseAllHeldWork(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestStatusCountsTheCallsThatAwaitAnAdoption(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		d := deploy(t, way{}, true, false)
+		d.beginWork()
+		outbox := func() replica.OutboxStatus { return d.shop.Replica(d.shop.Primary()).Status().Outbox }
+		before := outbox()
+		d.restoreAllShards()
+
+		if got := outbox(); before.Calls == 0 || got.Calls+got.Dead < before.Calls {
+			t.Errorf("the outbox was %+v, and is %+v after the restore", before, got)
+		}
+	})
 }

@@ -30,7 +30,25 @@ type OutboxStatus struct {
 // Outbox describes the one-way calls that wait for other groups.
 func (m *Machine) Outbox() OutboxStatus {
 	calls, dead, age := m.caller.Backlog(time.Now())
-	return OutboxStatus{calls, age, dead}
+	return OutboxStatus{calls + m.countSuspendedCalls(), age, dead}
+}
+
+// countSuspendedCalls returns how many one-way calls await an adoption, or 0 at a backup. The
+// primary's index lacks them, because the group does not own their slots meanwhile.
+func (m *Machine) countSuspendedCalls() (n int) {
+	l := m.leading.Load()
+	isPrimary := l != nil && l.ctx.Err() == nil
+	if slots := m.app.slots.Status(); !isPrimary || slots == nil || slots.Suspended == 0 {
+		return 0
+	}
+
+	owned := m.app.owned()
+	for row := range m.rows.All(tables.IsOutboxTable) {
+		if !row.IsIn(owned) {
+			n++
+		}
+	}
+	return n
 }
 
 func (m *Machine) newSender(l *leader) *nested.Sender {
