@@ -161,7 +161,8 @@ func deleteOldBackups(out io.Writer, dir, service, latest string, keep uint) err
 	entries, err := os.ReadDir(dir) // sorted by name
 	var older []string
 	for _, e := range entries {
-		if isBackupName(strings.TrimSuffix(e.Name(), ".snap"), service) && e.Name() != latest {
+		// A later name is from a clock that was ahead, and must not displace the newest backups.
+		if isBackupName(strings.TrimSuffix(e.Name(), ".snap"), service) && e.Name() < latest {
 			older = append(older, filepath.Join(dir, e.Name()))
 		}
 	}

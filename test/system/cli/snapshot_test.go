@@ -182,6 +182,15 @@ func TestBackupAndPipes(t *testing.T) {
 	wantOutput(t, exitOK, `saved .*\nkeeping .*test-20200101T.*\ndeleting `, "backup", "test", dir, "--keep", "2")
 	wantFiles(2)
 
+	// Backups from a clock that was ahead must not displace the newest ones.
+	future := filepath.Join(t.TempDir(), "test-29990101T000000.000Z.snap")
+	wantOutput(t, exitOK, `checksum`, "snapshot", "save", "test", future)
+	wantOutput(t, exitOK, `saved `, "backup", "test", filepath.Dir(future))
+	wantOutput(t, exitOK, `saved `, "backup", "test", filepath.Dir(future), "--keep", "2")
+	if left, _ := os.ReadDir(filepath.Dir(future)); len(left) != 3 {
+		t.Errorf("the directory has %v, want the two newest backups and the future one", left)
+	}
+
 	code, snapshot, summary := ctl("snapshot", "save", "test", "-")
 	if code != exitOK || !strings.Contains(summary, "checksum") {
 		t.Fatalf("exit code %d: %s", code, summary)
