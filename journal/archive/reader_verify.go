@@ -49,7 +49,7 @@ type Problem struct {
 
 // Verify downloads all of t, and checks the checksums, the MACs and the continuity of the log. It
 // does not execute the log. It cannot detect that the newest objects were deleted, because nothing
-// refers to them. An object that expires meanwhile is reported as missing.
+// refers to them. An object that expires meanwhile is no fault.
 //
 // Faults of the archive are in the report. Verify fails only if it cannot tell: if the store
 // fails, a key is missing ([ErrEncrypted]), or an object has a newer format.
@@ -89,6 +89,9 @@ func (r *Reader) Verify(ctx context.Context, t Timeline) (Report, error) {
 		return Report{}, err
 	}
 	v.checkReferences(t, bases, meta)
+	if err := v.omitExpired(ctx); err != nil {
+		return Report{}, err
+	}
 	v.separateReplayRanges()
 
 	v.report.Objects = v.progress.Objects
@@ -338,7 +341,7 @@ func (v *verification) checkReferences(t Timeline, bases []base, meta []string) 
 		delete(absent, b.name)
 	}
 
-	oldestRetained := v.oldestRetainedBase(bases)
+	oldestRetained := v.oldestRetainedBase(bases, v.at.time)
 	hadBase := len(bases) > 0
 	for _, name := range slices.Sorted(maps.Keys(absent)) {
 		b, isBase := parseBase(name)
@@ -355,17 +358,50 @@ func (v *verification) checkReferences(t Timeline, bases []base, meta []string) 
 	}
 }
 
+// omitExpired removes from the report the objects that the retention has deleted during the
+// verification, and the ranges that have ended with them. It lists the timeline again for that.
+func (v *verification) omitExpired(ctx context.Context) error {
+	if len(v.report.Problems) == 0 || v.retention == 0 {
+		return nil
+	}
+
+	// The retention follows the newest segment, so list that last.
+	bases, err := v.bases(ctx)
+	if err != nil || len(bases) == 0 {
+		return err
+	}
+	newest, err := v.segmentsSince(ctx, v.at.time)
+	if err != nil {
+		return err
+	}
+	end := v.at.time
+	for _, s := range newest {
+		end = max(end, s.last.time)
+	}
+
+	oldestRetained := v.oldestRetainedBase(bases, end)
+	logStart := neededAfter(bases)
+	v.report.Problems = slices.DeleteFunc(v.report.Problems, func(p Problem) bool {
+		b, isBase := parseBase(p.Object)
+		s, isSegment := parseSegment(p.Object)
+		hasExpired := (isBase && b.number < oldestRetained) || (isSegment && s.last.entry <= logStart)
+		return hasExpired && errors.Is(p.Err, ErrMissing)
+	})
+	v.report.Ranges = slices.DeleteFunc(v.report.Ranges, func(r Range) bool { return r.Last.Entry < logStart })
+	return nil
+}
+
 // oldestRetainedBase returns the number of the oldest base that the retention must keep, or 0 if no
 // base can have expired. The absence of an earlier base is no fault.
 //
-// The retention period ends at the timeline's last entry. The retention keeps the last base that
-// was uploaded before that period, and all later ones.
-func (v *verification) oldestRetainedBase(bases []base) (number uint64) {
+// The retention period ends at end, the time of the timeline's last entry. The retention keeps the
+// last base that was uploaded before that period, and all later ones.
+func (v *verification) oldestRetainedBase(bases []base, end int64) (number uint64) {
 	if v.retention == 0 { // nothing expires
 		return 0
 	}
 
-	periodStart := v.at.time - v.retention
+	periodStart := end - v.retention
 	for _, b := range bases {
 		if b.uploaded <= periodStart {
 			number = b.number
