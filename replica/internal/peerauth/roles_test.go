@@ -100,3 +100,25 @@ func TestStatusShowsAnUnusableCertificateUntilItIsReplaced(t *testing.T) {
 		}
 	})
 }
+
+func TestHandshakeThatTimesOutIsNoVerdictOnTheCertificate(t *testing.T) {
+	run(t, func(t *testing.T) {
+		ca := newAuthority(year)
+		cert := ca.issue("replica0", year, replicaUnit)
+		var isStarved atomic.Bool
+		g := newGroup(t, 1, func(string) *tls.Config {
+			return ca.renewing(func() *tls.Certificate {
+				if isStarved.Load() {
+					time.Sleep(6 * time.Second)
+				}
+				return cert
+			})
+		})
+
+		isStarved.Store(true)
+		time.Sleep(90 * time.Second)
+		if got := g.Replica(0).Status().Certificate; got.Error != "" {
+			t.Errorf("the status is %+v", got)
+		}
+	})
+}

@@ -77,9 +77,13 @@ func (g *Guard) Monitor(ctx context.Context, addr string) {
 		if ctx.Err() != nil {
 			return
 		}
-		g.recordProblem(errors.Join(g.reloadError(), err))
+		hasVerdict := !errors.Is(err, errSelfTimeout)
+		if hasVerdict {
+			g.recordProblem(errors.Join(g.reloadError(), err))
+		}
 
 		switch own, now := g.Certificate(), g.clock(); {
+		case !hasVerdict:
 		case err == nil && (own == nil || !own.Expiring):
 			quietUntil = 0
 		case now < quietUntil:
@@ -144,12 +148,20 @@ func (g *Guard) Certificate() *CertificateStatus {
 	return s
 }
 
+// errSelfTimeout says nothing about the certificates. The process may only lack CPU time.
+var errSelfTimeout = errors.New("the handshake with itself has timed out")
+
 // identifySelf connects the client credentials to the server credentials in memory, because
 // credentials reveal neither their certificates nor their policy. It returns the identities that a
 // replica with the same configuration would see, and records their validity.
 func (g *Guard) identifySelf(ctx context.Context, addr string) (asClient, asServer identity, err error) {
 	ctx, cancel := context.WithTimeout(ctx, selfHandshakeTimeout)
 	defer cancel()
+	defer func() {
+		if err != nil && ctx.Err() != nil { // the timeout closes the pipe, which causes various errors
+			err = errSelfTimeout
+		}
+	}()
 	clientConn, serverConn := bufferedPipe(ctx)
 	var seenByServer credentials.AuthInfo
 	accepted := make(chan error, 1)
