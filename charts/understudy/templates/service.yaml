@@ -9,4 +9,5 @@ metadata:
 spec:
   selector: {{- include "understudy.replicaLabels" . | nindent 4 }}
   ports:
-    - {name: grpc, port: 8443, targetPort: grpc}
+    # A service mesh would otherwise take a port named grpc for plaintext.
+    - {name: grpc, port: 8443, targetPort: grpc, appProtocol: tls}
