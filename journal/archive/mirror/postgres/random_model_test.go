@@ -54,6 +54,17 @@ type modelRelease struct {
 	inner  string       // the name of the nested message's field
 }
 
+// bridgeRelease declares every number under a name that no other release has. A group refuses a
+// release that swaps names or reuses a number, but accepts it as two renamings by way of this one.
+// The mirror skips the bridge, and so still meets those changes in one step.
+func bridgeRelease() modelRelease {
+	r := modelRelease{state: "BRIDGE", inner: "bridge"}
+	for number := 1; number <= maxModelNumber; number++ {
+		r.fields = append(r.fields, modelField{number, fmt.Sprint("bridge", number), kindOf(number)})
+	}
+	return r
+}
+
 // draw returns r with one random change. The few names are often reused.
 func (r modelRelease) draw(random *rand.Rand) modelRelease {
 	r.fields = slices.Clone(r.fields)

@@ -251,6 +251,8 @@ func (r *randomRun) addShard(t *testing.T, release modelRelease) {
 
 // deploy upgrades the group, which then writes fields that its mirror may not know.
 func (r *randomRun) deploy(s *randomShard, release modelRelease) {
+	check(r.t, s.cluster.Deploy(bridgeRelease().build(r.t)))
+	time.Sleep(settle)
 	check(r.t, s.cluster.Deploy(release.build(r.t)))
 	s.deployed = release
 	r.write(s)
