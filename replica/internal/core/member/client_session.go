@@ -153,7 +153,7 @@ func (cs *SessionStream) Attach(ctx context.Context) error {
 // number.
 func (cl *clients) welcome(ctx context.Context, cs *SessionStream, resumed bool) error {
 	var fault error // why this primary cannot serve without an operator
-	err := cl.m.awaitProgress(ctx, func() bool {
+	err := cl.m.awaitReplication(ctx, func() bool {
 		switch role := cl.m.role.(type) {
 		case *backup, *Takeover:
 			return true

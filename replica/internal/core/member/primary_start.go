@@ -66,7 +66,7 @@ func (pr *Primary) StartServing(ctx context.Context) (first orderstate.OrderNum,
 	// Until the backups have the log that the takeover has assembled, a second crash could lose it.
 	// And a call would miss acknowledged writes if it ran before the inherited entries, or before a
 	// passive replica (standby) has restored its checkpoint.
-	err = pr.m.await(ctx, func() bool {
+	err = pr.m.awaitDisk(ctx, func() bool {
 		return pr.state.ReadyToServe() && pr.m.Executor.Executed() >= pr.state.First()-1 &&
 			!pr.m.standby.needsRestore()
 	})
