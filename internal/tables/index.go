@@ -151,15 +151,16 @@ func (c *Catalog) rowOfEntry(id rowID) rowID {
 
 // applyEntry adds or deletes an entry. It omits the value, because each index would otherwise hold
 // another copy of every small row.
-func applyEntry(entries *tree, entry record) (existed bool) {
+func applyEntry(entries *tree, entry record) {
 	if entry.value != nil {
 		entry.value = []byte{}
 	}
-	return entry.applyTo(entries) != nil
+	entry.applyTo(entries)
 }
 
-// reindex passes to apply the changes of entries that follow when r replaces the value old.
-func (c *Catalog) reindex(r record, old []byte, apply func(record)) {
+// reindex passes to apply the changes of entries that follow when r replaces the value old. existed
+// reports whether the row had that entry before.
+func (c *Catalog) reindex(r record, old []byte, apply func(entry record, existed bool)) {
 	table, key := r.id.split()
 	for _, x := range c.indexes[table] {
 		was := x.appendEntry(make([]byte, 0, 128), key, old)
@@ -167,18 +168,19 @@ func (c *Catalog) reindex(r record, old []byte, apply func(record)) {
 
 		// Delete the old entry if the row has left its position in the index. Report the new one
 		// even if its ID is the same, because watches of the index must see the row's new value.
-		if len(was) > 0 && !bytes.Equal(was, is) {
-			apply(record{rowID(was), nil})
+		hasMoved := !bytes.Equal(was, is)
+		if len(was) > 0 && hasMoved {
+			apply(record{rowID(was), nil}, true)
 		}
 		if len(is) > 0 {
-			apply(record{rowID(is), r.value})
+			apply(record{rowID(is), r.value}, !hasMoved)
 		}
 	}
 }
 
 // addEntries adds the entries of a new row, and returns their footprint.
 func (c *Catalog) addEntries(entries *tree, row record) (size int) {
-	c.reindex(row, nil, func(entry record) {
+	c.reindex(row, nil, func(entry record, _ bool) {
 		applyEntry(entries, entry)
 		size += footprint(entry.id, entry.value)
 	})
