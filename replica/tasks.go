@@ -24,4 +24,10 @@ type TaskStatus struct {
 	LastError    string    `json:",omitempty"`
 	LastErrorKey string    `json:",omitempty"` // of that attempt's operation, which may have ended since
 	LastErrorAt  time.Time `json:",omitzero"`  // in the group's time
+	// HasErrorText is set if this replica has made that attempt, and so has more than its code.
+	HasErrorText bool `json:",omitempty"`
+
+	// NextRetryAt is when the delay of the first failed operation ends, in the group's time. It is
+	// zero if none has a delay, or if 1,000 other timers are due before it.
+	NextRetryAt time.Time `json:",omitzero"`
 }

@@ -228,6 +228,30 @@ type TaskStatus struct {
 	LastError    string
 	LastErrorKey string
 	LastErrorAt  time.Time
+	HasErrorText bool
+
+	NextRetryAt time.Time
+}
+
+// maxRetrySearch limits the timers that a status examines for the next retry of a task.
+const maxRetrySearch = 1000
+
+// nextRetry returns when the first delay of a failed operation of t ends, or the zero time.
+func (q *Queue) nextRetry(t *task) (at time.Time) {
+	first, ok := q.future.Min()
+	if !ok || t.Retrying == 0 {
+		return at
+	}
+
+	examined := 0
+	q.future.Ascend(first, func(item Item) bool {
+		if q.taskOf(item.Table) == t && tables.DecodeTimer(item.Value).GetAttempts() > 0 {
+			at = time.UnixMicro(item.DueUs).UTC()
+		}
+		examined++
+		return at.IsZero() && examined < maxRetrySearch
+	})
+	return at
 }
 
 // Tasks describes each declared task at nowUs, in the order of their names.
@@ -242,7 +266,7 @@ func (q *Queue) Tasks(nowUs int64) (all []TaskStatus) {
 
 		all = append(all, TaskStatus{
 			Name: t.name, Waiting: t.backlog.byAge.Len(), Running: t.backlog.taken, Retrying: t.Retrying, Dead: t.Dead,
-			Lag: time.UnixMicro(nowUs).Sub(time.UnixMicro(oldestUs)),
+			Lag: time.UnixMicro(nowUs).Sub(time.UnixMicro(oldestUs)), NextRetryAt: q.nextRetry(t),
 		})
 	}
 	return all

@@ -31,9 +31,10 @@ type timerErrors struct {
 
 // A TimerFailure describes one failed attempt of a timer or a task.
 type TimerFailure struct {
-	At   time.Time
-	Key  string
-	Text string // the start of the error, or else the name of its status code
+	At      time.Time
+	Key     string
+	Text    string // the start of the error, or else the name of its status code
+	HasText bool   // Text is not the name of the code
 }
 
 type timerError struct {
@@ -74,6 +75,7 @@ func (e *timerErrors) record(row tables.Row, t *pb.Timer, err error) {
 	}
 	e.latest[row.Table] = TimerFailure{
 		At: time.UnixMicro(t.GetSetUs()).UTC(), Key: row.Key, Text: cmp.Or(last.text, status.Code(err).String()),
+		HasText: last.text != "",
 	}
 }
 
