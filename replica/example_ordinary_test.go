@@ -67,6 +67,8 @@ func ExampleWithOrdinaryHandlers() {
 
 	_ = conn.Close()
 	_ = r.Stop(ctx)
-	<-served
+	if err := <-served; err != nil {
+		fmt.Println(err)
+	}
 	// Output: a seat for [ada] <nil>
 }

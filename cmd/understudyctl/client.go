@@ -74,6 +74,7 @@ type cluster struct {
 	close     func()         // closes the connection to the store
 	tls       *tls.Config    // nil if no certificates were given
 	forwarder *portForwarder // nil if replicas are dialed directly
+	isDev     bool           // the store is that of the command dev, which starts empty
 }
 
 // group is a client for one group's record and replicas.
@@ -196,11 +197,28 @@ func (g *group) read(ctx context.Context) (election.State, error) {
 	case view.Group.IsZero() && !view.ShardMap.IsZero():
 		return view, &shardedError{g.name, view.ShardMap.Groups}
 	case view.Group.IsZero():
-		// A lost group looks like a new one, so name the remedy that preserves data first.
-		return view, fmt.Errorf("%w: the store has no group %q; if the store has lost it, run understudyctl reattach "+
-			"or snapshot restore; if it is new, run understudyctl create %[2]s", errNoPrimary, g.name)
+		return view, fmt.Errorf("%w: the store has no group %q; %s", errNoPrimary, g.name, g.adviseOnAbsence(ctx))
 	}
 	return view, nil
+}
+
+// adviseOnAbsence returns what to do about a group of which the store has no trace.
+func (g *group) adviseOnAbsence(ctx context.Context) string {
+	// A lost group looks like a new one, so name the remedy that preserves data first.
+	advice := "if the store has lost it, run understudyctl reattach or snapshot restore; " +
+		"if it is new, run understudyctl create " + g.name
+	if g.isDev {
+		advice = "if its replicas lack -dev, run understudyctl create " + g.name
+	}
+
+	var others []string
+	if g.groups != nil {
+		others, _ = g.groups.ListGroups(ctx) // the list is only a hint
+	}
+	if len(others) == 0 {
+		return advice
+	}
+	return fmt.Sprintf("check the name, because it has %.200s; %s", strings.Join(others, ", "), advice)
 }
 
 // shardedError reports that a name belongs to a sharded service and to no group.

@@ -15,7 +15,7 @@ import (
 var startEtcd func(ctx context.Context, addr, dir string) (endpoint string, stop func(), err error)
 
 func newDev(flags *globalFlags) *cobra.Command {
-	page := &pageFlags{browse: true}
+	page := &pageFlags{browse: true, isDev: true}
 	var port uint16
 	cmd := &cobra.Command{
 		Use:   "dev [-- COMMAND...]",

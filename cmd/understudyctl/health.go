@@ -58,6 +58,11 @@ func (s *groupStatus) assess() {
 	s.countInSync()
 	for i, r := range s.Replicas {
 		problem := r.problem(s.Available)
+		if st := s.newest(); st != nil && st.Role == replica.RolePrimary && r.isAwaited() {
+			problem = fmt.Sprintf("%s does not respond; if it has failed, calls may wait for about %v until the "+
+				"primary evicts it, and otherwise check the way to its peer port (%s)",
+				r.Name, st.FailureTimeout, r.StatusError)
+		}
 		s.Replicas[i].Ready = problem == ""
 		if problem != "" {
 			s.addProblem(problem)
@@ -165,6 +170,9 @@ func (s *groupStatus) countInSync() {
 	}
 	s.Expected = max(s.Expected, members)
 }
+
+// isAwaited reports whether the replica is silent, although the group still counts on it.
+func (r replicaStatus) isAwaited() bool { return r.Status == nil && r.InSync && !r.Gone && !r.Retained }
 
 // problem returns why the replica is not ready, or "". available is the number of in-sync replicas.
 func (r replicaStatus) problem(available int) string {

@@ -13,6 +13,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/understudy-rpc/understudy/internal/inspect"
+	"github.com/understudy-rpc/understudy/internal/keytext"
 	"github.com/understudy-rpc/understudy/internal/slot"
 	"github.com/understudy-rpc/understudy/journal/archive"
 )
@@ -49,7 +50,6 @@ has read.
 				return usageError{errors.New("--since is later than --until")}
 			}
 
-			l.filter.key = string(parseKey(l.filter.key))
 			l.out = cmd.OutOrStdout()
 			l.errOut = cmd.ErrOrStderr()
 			return l.archive.withReader(cmd, args[1], func(ctx context.Context, r *archive.Reader) error {
@@ -90,7 +90,11 @@ const (
 )
 
 func (f logFilter) match(e *logEntry) logMatch {
-	overlaps := func(key string) bool { return slot.Covers(key, f.key) || slot.Covers(f.key, key) }
+	overlaps := func(key string) bool {
+		return slices.ContainsFunc(argumentKeys(f.key), func(wanted string) bool {
+			return slot.Covers(key, wanted) || slot.Covers(wanted, key)
+		})
+	}
 	isFiltered := f.method != "" || f.key != "" || f.principal != ""
 	switch {
 	case e.isInternal && !f.all:
@@ -314,6 +318,6 @@ func (e *logEntry) cells() []string {
 		request += fmt.Sprintf("  %q", e.Metadata)
 	}
 
-	keys := strings.Join(e.keys, ",")
+	keys := strings.Join(keytext.ShowAll(e.keys), ",")
 	return []string{fmt.Sprint(e.Entry), e.Time, name, cmp.Or(keys, "-"), cmp.Or(e.Principal, "-"), request}
 }

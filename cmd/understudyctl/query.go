@@ -68,7 +68,9 @@ func (g *group) collectByAddress(ctx context.Context, addrs []string) (*groupSta
 	if newest == nil {
 		return nil, errors.Join(errors.New("no replica returned the group's record"), errors.Join(errs...))
 	}
-	return g.queryReplicas(ctx, decodeRecord(newest, reachedAt)), nil
+	s := g.queryReplicas(ctx, decodeRecord(newest, reachedAt))
+	s.lacksJournals = false // that record does not tell
+	return s, nil
 }
 
 // decodeRecord converts a replica's copy of the record. Its registrations may have expired, so all

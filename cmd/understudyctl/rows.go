@@ -14,6 +14,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/understudy-rpc/understudy/internal/inspect"
+	"github.com/understudy-rpc/understudy/internal/keytext"
 	"github.com/understudy-rpc/understudy/internal/schema"
 	"github.com/understudy-rpc/understudy/internal/slot"
 	"github.com/understudy-rpc/understudy/internal/tables"
@@ -23,9 +24,6 @@ import (
 const sourceHelp = `
 SERVICE is a group or a sharded service. Its primaries are read, which requires an operator
 certificate (see --tls), and they log each access. With --snapshot, omit SERVICE.`
-
-const keyHelp = `
-In a key, # marks an integer or a quoted name, which is formatted as by understudy.Key: '#"BTC/USD"/#7'.`
 
 // sourceFlags selects where tables, get and scan read.
 type sourceFlags struct {
@@ -93,17 +91,36 @@ func newGet(flags *globalFlags) *cobra.Command {
 		Example: `  understudyctl get bank accounts alice`,
 	}
 	return (&sourceFlags{globalFlags: flags}).command(cmd, 2, 2, func(s source, args []string) error {
-		req := &pb.InspectRequest{Table: args[0], Key: parseKey(args[1]), Exact: true}
-		found := false
-		_, err := scanRows(cmd.Context(), s, req, 1, func(r row) error {
-			found = true
-			return printJSON(cmd.OutOrStdout(), r)
-		})
-		if err == nil && !found {
-			return fmt.Errorf("table %q has no row %q", req.Table, req.Key)
+		r, found, err := getRow(cmd.Context(), s, args[0], args[1])
+		switch {
+		case err != nil:
+			return err
+		case !found:
+			return fmt.Errorf("table %q has no row %q", args[0], keytext.Show(keytext.Parse(args[1])))
 		}
-		return err
+		return printJSON(cmd.OutOrStdout(), r)
 	})
+}
+
+// getRow returns the row that a key argument names.
+func getRow(ctx context.Context, s source, table, text string) (r row, found bool, err error) {
+	keys := argumentKeys(text)
+	if _, event, ok := keytext.AsEvent(keys[0]); ok {
+		keys = slices.Insert(keys, 1, event)
+	}
+
+	for _, key := range keys {
+		req := &pb.InspectRequest{Table: table, Key: []byte(key), Exact: true}
+		_, err = scanRows(ctx, s, req, 1, func(first row) error {
+			r = first
+			found = true
+			return nil
+		})
+		if found || err != nil {
+			break
+		}
+	}
+	return r, found, err
 }
 
 func newScan(flags *globalFlags) *cobra.Command {
@@ -124,17 +141,40 @@ and moving slots. --timeout applies to each page. For one consistent state, scan
 	cmd.Flags().StringVar(&after, "after", "", "start after the row with this `key`")
 	cmd.Flags().UintVar(&limit, "limit", 100, "print at most `N` rows; 0 prints all")
 	return (&sourceFlags{globalFlags: flags}).command(cmd, 1, 2, func(s source, args []string) error {
-		key := strings.TrimSuffix(strings.Join(args[1:], ""), "/")
-		req := &pb.InspectRequest{Table: args[0], Key: parseKey(key), After: parseKey(after)}
-		more, err := scanRows(cmd.Context(), s, req, limit, func(r row) error {
-			after = strings.ReplaceAll("/"+string(r.key), "/#", "/##")[1:]
-			return printJSON(cmd.OutOrStdout(), r)
-		})
+		start, err := asRowKey(cmd.Context(), s, args[0], keytext.Parse(after))
+		if err != nil {
+			return err
+		}
+
+		var last []byte
+		var more bool
+		for _, key := range scannedKeys(strings.Join(args[1:], ""), start) {
+			req := &pb.InspectRequest{Table: args[0], Key: []byte(key), After: []byte(start)}
+			more, err = scanRows(cmd.Context(), s, req, limit, func(r row) error {
+				last = r.key
+				return printJSON(cmd.OutOrStdout(), r)
+			})
+			if last != nil || err != nil {
+				break
+			}
+		}
 		if more {
-			fmt.Fprintf(cmd.ErrOrStderr(), "more rows follow; pass --after %q, or --limit 0\n", after)
+			fmt.Fprintf(cmd.ErrOrStderr(), "more rows follow; pass --after %q, or --limit 0\n",
+				keytext.Exact(string(last)))
 		}
 		return err
 	})
+}
+
+// scannedKeys is like argumentKeys for scan, which continues after the key start unless it is empty.
+func scannedKeys(text, start string) []string {
+	keys := argumentKeys(text)
+	keys[0] = strings.TrimSuffix(keys[0], "/")
+	if start == "" {
+		return keys
+	}
+	i := slices.IndexFunc(keys, func(key string) bool { return tables.CheckBound(key, start) == nil })
+	return keys[max(i, 0):][:1]
 }
 
 func printJSON(w io.Writer, v any) error {
@@ -204,6 +244,7 @@ func listTables(ctx context.Context, s source) (all []*tableInfo, err error) {
 type row struct {
 	Key         string          `json:"key,omitempty"`
 	KeyBase64   []byte          `json:"keyBase64,omitempty"` // instead, if the key is not UTF-8
+	KeyText     string          `json:"keyText,omitempty"`   // for a command, if that would misread Key
 	Value       json.RawMessage `json:"value,omitempty"`
 	ValueBase64 []byte          `json:"valueBase64,omitempty"` // instead, if Error is set
 	Error       string          `json:"error,omitempty"`
@@ -216,6 +257,9 @@ func decodeRow(d *schema.Decoder, table string, stored *pb.InspectResponse_Row) 
 	if !utf8.Valid(r.key) {
 		r.Key = ""
 		r.KeyBase64 = r.key
+	}
+	if keytext.Parse(r.Key) != string(r.key) {
+		r.KeyText = keytext.Exact(string(r.key))
 	}
 	var err error
 	if r.Value, err = d.JSON(table, stored.GetValue()); err != nil {
@@ -246,6 +290,18 @@ func withTextKeys(timer json.RawMessage) json.RawMessage {
 		fields["keysBase64"] = fields["keys"]
 		delete(fields, "keys")
 	}
+	timer, _ = json.Marshal(fields) // the values are valid JSON
+	return timer
+}
+
+// withShownKeys converts the keys in the result of withTextKeys with keytext.Show.
+func withShownKeys(timer json.RawMessage) json.RawMessage {
+	var fields map[string]json.RawMessage
+	var keys []string
+	if json.Unmarshal(timer, &fields) != nil || json.Unmarshal(fields["keys"], &keys) != nil {
+		return timer
+	}
+	fields["keys"], _ = json.Marshal(keytext.ShowAll(keys))
 	timer, _ = json.Marshal(fields) // the values are valid JSON
 	return timer
 }

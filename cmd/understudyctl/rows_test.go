@@ -149,7 +149,7 @@ func TestReadRowsAndCall(t *testing.T) {
 		want(exitOK, seventh, "get "+source+" items k0/#7")
 		want(exitFailed, "has no row", "get "+source+" items k0")
 		want(exitFailed, `no table "item"; it has items`, "scan "+source+" item")
-		want(exitOK, `^{"key":"k1/0+3".*4.*\nmore rows follow; pass --after "k1/0+4"`,
+		want(exitOK, `^{"key":"k1/0+3".*4.*\nmore rows follow; pass --after "k1 / #4"`,
 			"scan "+source+" items k1 --after k1/#2 --limit 2")
 		want(exitOK, `^[^\n]*\n$`, "scan "+source+" items k1 --after k1/#18 --limit 1")
 		want(exitFailed, `is not below "k1"`, "scan "+source+" items k1 --after #18")
@@ -217,7 +217,7 @@ func TestReadRowsAndCall(t *testing.T) {
 		want(exitOK, pattern, "call shop "+line)
 	}
 	want(exitOK, `^{}\n$`, `call shop Post {"name":"k2"}`)
-	want(exitOK, `^{"keyBase64":"azIv/w==","value":{"name":"k2"}}\n$`, "scan shop items k2 --after k2/#19")
+	want(exitOK, `^{"keyBase64":"azIv/w==","keyText":"k2 / [^,]*","value":{"name":"k2"}}\n$`, "scan shop items k2 --after k2/#19")
 	want(exitFailed, "OutOfRange: negative", `call shop Add {"name":"k1","number":-1}`)
 	want(exitFailed, `FailedPrecondition: .*has no key.*name a group with --group\n$`, "call shop Count")
 	want(exitFailed, regexp.QuoteMeta(`"dd" does not identify one of the methods /test.Shop/Add,`), "call shop dd")
@@ -269,22 +269,6 @@ func TestTimerKeysAreText(t *testing.T) {
 	} {
 		if got := withTextKeys([]byte(timer)); string(got) != want {
 			t.Errorf("withTextKeys(%s) = %s, want %s", timer, got, want)
-		}
-	}
-}
-
-func TestKeyArgumentIsFormattedLikeKey(t *testing.T) {
-	for text, want := range map[string]string{
-		``:              "",
-		`a/b/`:          "a/b/",
-		`#"BTC/USD"`:    string(understudy.Key("BTC/USD")),
-		`#"a\"/"/#7/b`:  string(understudy.Key(`a"/`, 7, "b")),
-		`##"a/b"`:       `#"a/b"`,
-		`#"a/b`:         `#"a/b`,
-		`#"a"b/BTC.~US`: `#"a"b/BTC.~US`,
-	} {
-		if got := string(parseKey(text)); got != want {
-			t.Errorf("parseKey(%s) = %q, want %q", text, got, want)
 		}
 	}
 }

@@ -13,6 +13,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/durable"
+	"github.com/understudy-rpc/understudy/internal/keytext"
 	"github.com/understudy-rpc/understudy/internal/mover"
 	"github.com/understudy-rpc/understudy/internal/slot"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -93,7 +94,7 @@ func (r *shardsRun) list(ctx context.Context, keys []string) (*shardList, error)
 		list.Groups = append(list.Groups, s)
 	}
 	for _, key := range keys {
-		key = string(parseKey(key))
+		key = keytext.Parse(key)
 		id := int(slot.Of(key))
 		list.Keys = append(list.Keys, keyLocation{Key: key, Slot: id, Group: l.Holder(id)})
 	}
@@ -160,7 +161,7 @@ func (l *shardList) table(w *strings.Builder) {
 	}
 	align(w, rows)
 	for _, k := range l.Keys {
-		fmt.Fprintf(w, "key %q is in slot %d of %s\n", k.Key, k.Slot, oneLine(k.Group))
+		fmt.Fprintf(w, "%s is in slot %d of %s\n", describeKey(k.Key), k.Slot, oneLine(k.Group))
 	}
 	for _, problem := range l.Problems {
 		fmt.Fprintln(w, oneLine(problem))

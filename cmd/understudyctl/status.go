@@ -96,7 +96,8 @@ type groupStatus struct {
 	// QuorumCommitSuspended is set if QuorumCommit is, but the group's floor is 1.
 	QuorumCommitSuspended bool `json:",omitempty"`
 
-	reservedFor string // the command that has made the reservation
+	lacksJournals bool
+	reservedFor   string // the command that has made the reservation
 }
 
 // replicaStatus describes a replica that is registered, in-sync or expected.
@@ -134,6 +135,7 @@ func (g *group) queryReplicas(ctx context.Context, view election.State) *groupSt
 		Development: view.Group.Development, Reserved: view.Group.Reserved, reservedFor: "snapshot restore",
 		QuorumCommit: view.Group.HasQuorumCommit(), QuorumCommitSuspended: isQuorumCommitSuspended(view.Group),
 	}
+	s.lacksJournals = view.Group.Durability == ""
 	if view.Group.Replaces != "" { // only the reservation of replace-group discards a group
 		s.reservedFor = "replace-group"
 	}

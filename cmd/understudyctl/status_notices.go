@@ -6,6 +6,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/understudy-rpc/understudy/internal/keytext"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/replica"
 )
@@ -25,6 +26,7 @@ const (
 	severityProblem severity = "problem" // the group is not healthy because of it
 	severityWarning severity = "warning" // it needs attention, but leaves the group healthy
 	severityNote    severity = "note"    // it needs no action
+	severityFigure  severity = "figure"  // the page has it in a card instead
 )
 
 type notices []notice
@@ -38,6 +40,13 @@ const downAdvice = `the group is down: all in-sync replicas have stopped or cann
 if a journal refuses a new release, start the old one, and stop one replica at a time;
 if none of them comes back, pass the newest journal (see inspect) or snapshot to snapshot restore;
 only if neither is left, discard the data with understudyctl replace-group`
+
+const downWithoutJournalsAdvice = `the group is down, and has no journals: if a replica still runs, let it reach etcd;
+otherwise start the replicas, and pass the newest snapshot to understudyctl snapshot restore;
+only if there is none, discard the data with understudyctl replace-group`
+
+// taskKeysWarning is the threshold of the alert UnderstudyTaskKeysNearLimit, in percent.
+const taskKeysWarning = 80
 
 // notices returns everything that an operator should know about the group.
 func (s *groupStatus) notices() notices {
@@ -61,6 +70,10 @@ func (s *groupStatus) groupNotices() (n notices) {
 	case s.Reserved:
 		n.add(severityProblem,
 			"the name is reserved for %s: start the replicas, and repeat that command if it has ended", s.reservedFor)
+	case s.Down && s.Development:
+		n.add(severityProblem, "the group is down; start its replicas again, which have -dev and so start empty")
+	case s.Down && s.lacksJournals:
+		n = append(n, notice{severityProblem, downWithoutJournalsAdvice})
 	case s.Down:
 		n = append(n, notice{severityProblem, downAdvice})
 	case len(s.Replicas) > 0 && s.newest() == nil:
@@ -104,7 +117,11 @@ func (s *groupStatus) serviceNotices() (n notices) {
 		n.add(severityWarning, "the state has reached its quota, so calls that grow it fail; "+
 			"delete rows, or add memory")
 	}
-	if st.Timers.Failing > 0 {
+	if percent := st.State.TaskKeyPercent; percent >= taskKeysWarning {
+		n.add(severityWarning, "a caller uses %d %% of its space for the idempotency keys of tasks, beyond which "+
+			"its calls fail; see docs/runbooks/rejected-calls.md", percent)
+	}
+	if st.Timers.Failing > 0 && retryingTimers(st) > 0 { // a task has a notice of its own
 		n.add(severityWarning, "%s", s.describeFailing(st))
 	}
 	if st.Timers.Dead > 0 || st.Outbox.Dead > 0 {
@@ -153,14 +170,21 @@ func (s *groupStatus) taskNotices(t replica.TaskStatus) (n notices) {
 	if t.Lag >= time.Second {
 		counts += fmt.Sprintf(", up to %v late", t.Lag.Round(time.Second))
 	}
-	if t.Retrying > 0 {
-		n.add(severityWarning, "%s; %s", counts, s.listPendingAdvice())
-	} else if t.Running+t.Waiting > 0 {
-		n.add(severityNote, "%s", counts)
+	if t.Running+t.Waiting+t.Retrying > 0 {
+		n.add(severityFigure, "%s", counts)
+	}
+	if t.LastError != "" {
+		n.add(severityFigure, "task %s last failed for %s: %s", t.Name, describeKey(t.LastErrorKey), t.LastError)
 	}
 
-	if t.LastError != "" {
-		n.add(severityWarning, "task %s last failed for %s: %s", t.Name, describeKey(t.LastErrorKey), t.LastError)
+	switch {
+	case t.Retrying == 0:
+	case t.HasErrorText || t.NextRetryAt.IsZero():
+		n.add(severityWarning, "task %s is failing; %s", t.Name, s.listPendingAdvice())
+	default:
+		n.add(severityWarning, "task %[1]s is failing, and only a former primary had the text of its error; wait for "+
+			"the next attempt at %[2]s, or run understudyctl dead-letters retry %[3]s --pending --table %[1]s",
+			t.Name, clockTime(t.NextRetryAt), s.Group)
 	}
 	return n
 }
@@ -185,7 +209,7 @@ func (s *groupStatus) replicaNotices(r replicaStatus) (n notices) {
 			r.Name, t.Phase, float64(t.CheckpointBytes)/(1<<20), t.Backlog)
 	}
 	if l := st.LiveReads; l.Open > 0 {
-		n.add(severityNote, "%s serves %d live reads, of which %d wait for a processor", r.Name, l.Open, l.Queued)
+		n.add(severityFigure, "%s serves %d live reads, of which %d wait for a processor", r.Name, l.Open, l.Queued)
 	}
 	for _, b := range st.Backups {
 		if b.DelaysCalls {
@@ -204,7 +228,7 @@ func (s *groupStatus) replicaNotices(r replicaStatus) (n notices) {
 		n.add(severityNote, "%s is %s", r.Name, st.Ineligible)
 	}
 	for _, k := range st.BlockedKeys {
-		n.add(severityNote, "%s: %s holds %s; %d calls have waited up to %v",
+		n.add(severityFigure, "%s: %s holds %s; %d calls have waited up to %v",
 			r.Name, k.Holder, describeKey(k.Key), k.Waiters, k.Waited.Round(time.Millisecond))
 	}
 	if p := st.LastWarning; !p.At.IsZero() {
@@ -219,7 +243,7 @@ func describeKey(key string) string {
 		return "all keys"
 	}
 
-	shown := showKey(key)
+	shown := keytext.Show(key)
 	if strings.Contains(shown, `"`) { // it has quoted names, which a second quoting would obscure
 		return fmt.Sprintf("key %.80s", shown)
 	}
@@ -238,11 +262,7 @@ func (s *groupStatus) listPendingAdvice() string {
 func (s *groupStatus) describeFailing(st *replica.Status) string {
 	subject := "timers"
 	advice := searchLogAdvice(st)
-	switch timers := retryingTimers(st); {
-	case timers == 0:
-		subject = "tasks"
-		advice = s.listPendingAdvice()
-	case timers < st.Timers.Retrying:
+	if retryingTimers(st) < st.Timers.Retrying {
 		subject = "timers or tasks"
 		advice = s.listPendingAdvice() + ", and " + advice
 	}

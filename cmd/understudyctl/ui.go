@@ -46,6 +46,7 @@ type pageFlags struct {
 	listen string
 	hosts  []string
 	browse bool
+	isDev  bool // see cluster
 }
 
 func (p *pageFlags) register(cmd *cobra.Command) {
@@ -76,6 +77,7 @@ func (p *pageFlags) serve(
 		return err
 	}
 	defer c.close()
+	c.isDev = p.isDev
 	poller := newPoller(c, names)
 	status := func(query url.Values) any { return poller.poll(ctx, query.Get("group")) }
 	browse := func(ctx context.Context, query url.Values) (any, error) {

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/keytext"
 	"github.com/understudy-rpc/understudy/replica"
 )
 
@@ -34,7 +35,7 @@ type pageGroup struct {
 	Listed  bool          // false for a name that only the page's address has
 	Notices notices
 
-	// These are the primary's, with the keys as showKey returns them.
+	// These are the primary's, with the keys as keytext.Show returns them.
 	Tasks       []replica.TaskStatus
 	BlockedKeys []replica.BlockedKey
 }
@@ -58,11 +59,19 @@ type groupNames struct {
 	err   error
 }
 
-// polledGroup is the result of querying a group. It is not modified afterwards.
+// polledGroup is the result of querying a group. Only its record is modified afterwards.
 type polledGroup struct {
 	status    *groupStatus
 	storeErr  error    // why status comes from the replicas alone
 	addresses []string // the last known peer addresses, for use without the store
+
+	record *sample[groupRecord] // continues from one query to the next; guarded by poller.mu
+}
+
+// groupRecord is the result of reading a group's record.
+type groupRecord struct {
+	view election.State
+	err  error
 }
 
 // A sample is the latest result of a query that may be slow.
@@ -117,6 +126,9 @@ func (p *poller) poll(ctx context.Context, selected string) (o overview) {
 	case list.err != nil:
 		o.Notices.add(severityProblem, "cannot read the store: %v; check that it runs, and the flag --etcd or "+
 			"--kubernetes; until then, the page knows only the groups that it has seen", list.err)
+	case len(list.names) == 0 && p.cluster.isDev:
+		o.Notices.add(severityNote, "the store has no groups yet; a service with -dev appears here once it has "+
+			"started, and any other waits for understudyctl create GROUP")
 	case len(list.names) == 0:
 		// A replica that waits for create leaves no trace in the store.
 		o.Notices.add(severityNote, "the store has no groups; if it has lost them, run understudyctl reattach or "+
@@ -127,7 +139,7 @@ func (p *poller) poll(ctx context.Context, selected string) (o overview) {
 	if selected != "" && !slices.Contains(names, selected) {
 		names = append(names, selected)
 	}
-	awaitBriefly(p.refreshGroups(ctx, names, list.err == nil))
+	awaitBriefly(p.refreshGroups(ctx, names))
 
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -163,7 +175,7 @@ func (p *poller) listGroups(ctx context.Context) (_ groupNames, isKnown bool) {
 }
 
 // refreshGroups starts the queries that are due, and returns the channels of the running ones.
-func (p *poller) refreshGroups(ctx context.Context, names []string, hasStore bool) (running []chan struct{}) {
+func (p *poller) refreshGroups(ctx context.Context, names []string) (running []chan struct{}) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	for _, name := range names {
@@ -172,7 +184,7 @@ func (p *poller) refreshGroups(ctx context.Context, names []string, hasStore boo
 		}
 		s := p.groups[name]
 		s.refresh(&p.mu, func(previous polledGroup) polledGroup {
-			return p.queryGroup(ctx, name, previous.addresses, hasStore)
+			return p.queryGroup(ctx, name, previous)
 		})
 		running = append(running, s.running)
 	}
@@ -199,27 +211,58 @@ func awaitBriefly(running []chan struct{}) {
 	}
 }
 
+// readRecord returns the latest result of reading a group's record. If mayUsePrevious is set, it
+// does not wait long for the store, whose timeout would otherwise delay the replicas' answers.
+func (p *poller) readRecord(ctx context.Context, name string, s *sample[groupRecord], mayUsePrevious bool) groupRecord {
+	p.mu.Lock()
+	s.refresh(&p.mu, func(groupRecord) groupRecord {
+		ctx, cancel := context.WithTimeout(ctx, p.cluster.timeout)
+		defer cancel()
+		view, err := p.cluster.group(name).read(ctx)
+		if errors.Is(err, errReadGroup) {
+			err = fmt.Errorf("%w; check that the store runs, and the flag --etcd or --kubernetes", err)
+		}
+		return groupRecord{view, err}
+	})
+	running := s.running
+	p.mu.Unlock()
+
+	if mayUsePrevious {
+		awaitBriefly([]chan struct{}{running})
+	} else if running != nil {
+		<-running
+	}
+
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return s.value
+}
+
 // queryGroup does what the command status does. If the store fails, it does what that command does
 // with --address. A group that cannot be queried has unknown health.
-func (p *poller) queryGroup(ctx context.Context, name string, addresses []string, hasStore bool) polledGroup {
+func (p *poller) queryGroup(ctx context.Context, name string, previous polledGroup) polledGroup {
 	p.queries <- struct{}{}
 	defer func() { <-p.queries }()
 
-	g := polledGroup{addresses: addresses}
-	err := p.checkShown(name)
-	// A store that has just failed would only add its timeout to the age of the data.
-	if err == nil && (hasStore || addresses == nil) {
-		g.status, err = p.cluster.queryGroup(ctx, name, statusQuery{})
+	if err := p.checkShown(name); err != nil {
+		return polledGroup{status: unknownGroup(name, err)}
 	}
-	if g.status == nil && addresses != nil {
-		var directErr error
-		g.storeErr = err
-		g.status, directErr = p.cluster.queryGroup(ctx, name, statusQuery{addresses: addresses})
-		err = errors.Join(err, directErr)
+	g := polledGroup{addresses: previous.addresses, record: cmp.Or(previous.record, new(sample[groupRecord]))}
+	record := p.readRecord(ctx, name, g.record, g.addresses != nil)
+
+	ctx, cancel := context.WithTimeout(ctx, p.cluster.timeout)
+	defer cancel()
+	var directErr error
+	if record.err == nil {
+		g.status = p.cluster.group(name).queryReplicas(ctx, record.view)
+	} else if g.addresses != nil {
+		g.status, directErr = p.cluster.group(name).collectByAddress(ctx, g.addresses)
 	}
 	if g.status == nil {
-		return polledGroup{status: unknownGroup(name, err), addresses: addresses}
+		g.status = unknownGroup(name, errors.Join(record.err, directErr))
+		return g
 	}
+	g.storeErr = record.err
 
 	var current []string
 	for _, r := range g.status.Replicas {
@@ -245,15 +288,16 @@ func newPageGroup(name string, s *sample[polledGroup]) (g pageGroup) {
 	if err := s.value.storeErr; err != nil {
 		g.Notices.add(severityWarning, "%v", err)
 	}
-	g.Notices = append(g.Notices, g.notices()...)
+	isOnACard := func(n notice) bool { return n.Severity == severityFigure }
+	g.Notices = append(g.Notices, slices.DeleteFunc(g.notices(), isOnACard)...)
 
 	newest := cmp.Or(g.newest(), new(replica.Status))
 	for _, t := range newest.Tasks {
-		t.LastErrorKey = showKey(t.LastErrorKey)
+		t.LastErrorKey = keytext.Show(t.LastErrorKey)
 		g.Tasks = append(g.Tasks, t)
 	}
 	for _, k := range newest.BlockedKeys {
-		k.Key = showKey(k.Key)
+		k.Key = keytext.Show(k.Key)
 		g.BlockedKeys = append(g.BlockedKeys, k)
 	}
 	return g

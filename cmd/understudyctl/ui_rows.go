@@ -10,6 +10,7 @@ import (
 	"strings"
 
 	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/internal/keytext"
 	"github.com/understudy-rpc/understudy/internal/slot"
 	"github.com/understudy-rpc/understudy/internal/tables"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -20,7 +21,7 @@ const browsePageSize = 25
 
 // rowPage is what the status page shows of a table.
 type rowPage struct {
-	Rows []row  // their field Key is the result of showKey
+	Rows []row  // their field Key is the result of keytext.Show
 	Next []byte // the value of after for the next page, or nil
 	// Elsewhere has the other shards that own a key for which the page has searched.
 	Elsewhere []string
@@ -61,7 +62,7 @@ func searchedKeys(text string) ([]string, error) {
 		return []string{""}, nil
 	}
 
-	all := keysMeantBy(text)
+	all := keytext.Meanings(text)
 	if len(all) == 0 {
 		return nil, fmt.Errorf("search: %w", tables.CheckKey(text))
 	}
@@ -74,7 +75,10 @@ func searchedKeys(text string) ([]string, error) {
 // readPage returns the rows at and below each of keys in turn, from the one that follows after.
 func readPage(ctx context.Context, s source, table string, keys []string, after string) (page rowPage, _ error) {
 	add := func(r row) error {
-		r.Key = showKey(string(r.key))
+		r.Key = keytext.Show(string(r.key))
+		if tables.IsTimerTable(table) {
+			r.Value = withShownKeys(r.Value)
+		}
 		page.Rows = append(page.Rows, r)
 		return nil
 	}

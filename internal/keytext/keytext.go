@@ -1,4 +1,6 @@
-package main
+// Package keytext converts between stored keys and the text that an operator reads and types. Every
+// log line, notice and table shows a key with Show, and every command reads one with Parse.
+package keytext
 
 import (
 	"slices"
@@ -17,27 +19,74 @@ const (
 	pathPrefix = "path:"
 )
 
-// showKey returns a stored key as its owner wrote it: understudy.Key("BTC/USD", 7) becomes
+// Show returns a stored key as its owner wrote it: understudy.Key("BTC/USD", 7) becomes
 // `BTC/USD / #7`. A name is quoted if it would otherwise be invisible or ambiguous. The result is
-// printable, and keysMeantBy finds the key from it.
-func showKey(key string) string {
-	segments := strings.Split(key, "/")
-	names := tables.SplitKey(key)
-	for i, name := range names {
-		// understudy.Key cannot return this segment, so the owner wrote a Path, without escapes.
-		if tables.Key(name) != segments[i] {
-			return showPath(key)
+// printable, and Parse returns the key from it.
+//
+// The key of a topic's event is the exception. It looks like that of a row below the topic's key,
+// so only the table tells them apart; see AsEvent.
+func Show(key string) string {
+	if topicKey, number, ok := cutEvent(key, tables.EventSeparator); ok {
+		if shown, ok := showNames(topicKey + "/" + number); ok {
+			return shown
 		}
-		names[i] = showName(name)
 	}
-	return strings.Join(names, nameSeparator)
+	return Exact(key)
 }
 
-func showPath(key string) string {
-	if isLegible(key) && slices.Contains(keysMeantBy(key), key) {
+// ShowAll returns the result of Show for each key.
+func ShowAll(keys []string) (shown []string) {
+	for _, key := range keys {
+		shown = append(shown, Show(key))
+	}
+	return shown
+}
+
+// Exact is like Show, without the exception.
+func Exact(key string) string {
+	if shown, ok := showNames(key); ok {
+		return shown
+	}
+	if isLegible(key) && Parse(key) == key {
 		return key
 	}
 	return pathPrefix + strconv.Quote(key)
+}
+
+// showNames returns false if understudy.Key cannot return key, whose owner has then written a Path.
+func showNames(key string) (shown string, ok bool) {
+	segments := strings.Split(key, "/")
+	names := tables.SplitKey(key)
+	for i, name := range names {
+		if tables.Key(name) != segments[i] {
+			return "", false
+		}
+		names[i] = showName(name)
+	}
+
+	// Without a separator, Parse takes a name such as BTC/USD for a stored path.
+	shown = strings.Join(names, nameSeparator)
+	if len(names) == 1 && Parse(shown) != key {
+		return strconv.Quote(tables.SplitKey(key)[0]), true
+	}
+	return shown, true
+}
+
+// AsEvent returns the key of the event that Show shows like key, if key ends with an integer.
+func AsEvent(key string) (topicKey, eventKey string, ok bool) {
+	topicKey, number, ok := cutEvent(key, "/")
+	return topicKey, topicKey + tables.EventSeparator + number, ok
+}
+
+// cutEvent cuts key at the separator that precedes a final unsigned integer.
+func cutEvent(key, separator string) (topicKey, number string, ok bool) {
+	i := strings.LastIndex(key, separator)
+	if i <= 0 {
+		return "", "", false
+	}
+	number = key[i+len(separator):]
+	n, err := strconv.ParseUint(number, 10, 64)
+	return key[:i], number, err == nil && tables.Key(n) == number
 }
 
 func showName(name string) string {
@@ -53,7 +102,8 @@ func showName(name string) string {
 	}
 
 	_, looksLikeInteger := integerSegment(name)
-	looksQuoted := strings.HasPrefix(name, `"`) || strings.HasPrefix(name, pathPrefix+`"`)
+	looksQuoted := strings.HasPrefix(name, `"`) || strings.HasPrefix(name, `#"`) ||
+		strings.HasPrefix(name, pathPrefix+`"`)
 	looksLikeTwo := strings.Contains(name, " /") || strings.Contains(name, "/ ")
 	if looksLikeInteger || looksQuoted || looksLikeTwo || !isLegible(name) {
 		return strconv.Quote(name)
@@ -63,7 +113,8 @@ func showName(name string) string {
 
 // isLegible reports whether a reader can see, and copy, all of text.
 func isLegible(text string) bool {
-	return utf8.ValidString(text) && oneLine(text) == text && strings.TrimSpace(text) == text
+	isHidden := func(r rune) bool { return !strconv.IsPrint(r) }
+	return utf8.ValidString(text) && !strings.ContainsFunc(text, isHidden) && strings.TrimSpace(text) == text
 }
 
 // integerSegment returns the segment for text, if that has the form #N.
@@ -81,22 +132,38 @@ func integerSegment(text string) (segment string, ok bool) {
 	return "", false
 }
 
-// keysMeantBy returns the valid keys that a person can mean by text, sorted and each once.
-// It accepts the result of showKey, names as they were typed, and the arguments of get and scan.
-// BTC/USD is thus either one name or two, and #7 either an integer or a name.
-func keysMeantBy(text string) (keys []string) {
-	trimmed := strings.TrimSpace(text)
-	if quoted, ok := strings.CutPrefix(trimmed, pathPrefix+`"`); ok {
+// Parse returns the key for the result of Show. Any other text is a stored path, in which the
+// segments #N and #"name" are formatted with understudy.Key, and "##" stands for a leading "#".
+func Parse(text string) string {
+	if quoted, ok := strings.CutPrefix(text, pathPrefix+`"`); ok {
 		if key, err := strconv.Unquote(`"` + quoted); err == nil {
-			keys = append(keys, key)
+			return key
 		}
 	}
 
+	_, _, _, isQuoted := cutQuoted(text, nameSeparator)
+	hasSeparator := strings.Contains(text, nameSeparator) && !strings.HasPrefix(text, `#"`)
+	if isQuoted || hasSeparator {
+		return parseShown(text, nameSeparator)
+	}
+	return parsePath(text)
+}
+
+// Meanings returns the valid keys that a person can mean by text, sorted and each once. It accepts
+// the result of Show, names as they were typed, and stored paths. BTC/USD is thus either one name or
+// two, and #7 either an integer or a name.
+func Meanings(text string) (keys []string) {
+	trimmed := strings.TrimSpace(text)
 	asPrefix := strings.TrimSpace(strings.TrimSuffix(trimmed, "/"))
 	for _, text := range []string{text, trimmed, asPrefix} {
-		keys = append(keys, string(parseKey(text)))
+		keys = append(keys, Parse(text), parsePath(text), tables.Key(text))
 		for _, separator := range []string{nameSeparator, "/"} {
 			keys = append(keys, parseShown(text, separator), parseNames(text, separator))
+		}
+	}
+	for _, key := range keys {
+		if _, event, ok := AsEvent(key); ok {
+			keys = append(keys, event)
 		}
 	}
 
@@ -151,16 +218,15 @@ func cutQuoted(text, separator string) (name, rest string, more, ok bool) {
 	return name, rest, more, err == nil && (more || rest == "")
 }
 
-// parseKey returns the key that an argument stands for. It formats the segments of the forms #N and
-// #"name" with understudy.Key. "##" at the start of a segment stands for "#".
-func parseKey(text string) []byte {
+// parsePath is Parse for a stored path.
+func parsePath(text string) string {
 	var segments []string
 	for more := true; more; {
 		var segment string
 		segment, text, more = cutSegment(text)
 		segments = append(segments, segment)
 	}
-	return []byte(strings.Join(segments, "/"))
+	return strings.Join(segments, "/")
 }
 
 // cutSegment is like strings.Cut at the slash that ends the first segment, which it formats.

@@ -1,4 +1,4 @@
-package main
+package keytext
 
 import (
 	"math"
@@ -14,7 +14,9 @@ import (
 func TestKeyIsShownAsItsNames(t *testing.T) {
 	t.Parallel()
 	for key, want := range map[understudy.Path]string{
-		understudy.Key("BTC/USD"):                  `BTC/USD`,
+		understudy.Key("BTC/USD"):                  `"BTC/USD"`,
+		understudy.Key("ann"):                      `ann`,
+		"BTC.~USD//00000000000000000001":           `BTC/USD / #1`,
 		understudy.Key("St.Étienne", "a  b"):       `St.Étienne / a  b`,
 		understudy.Key("7", 7, -7, "#7", "#x"):     `7 / #7 / #-7 / "#7" / #x`,
 		understudy.Key(uint64(math.MaxUint64)):     `#18446744073709551615`,
@@ -23,8 +25,8 @@ func TestKeyIsShownAsItsNames(t *testing.T) {
 		"St.Étienne/a":                             `St.Étienne/a`,
 		"a//\t":                                    `path:"a//\t"`,
 	} {
-		if got := showKey(string(key)); got != want {
-			t.Errorf("showKey(%q) = %s, want %s", key, got, want)
+		if got := Show(string(key)); got != want {
+			t.Errorf("Show(%q) = %s, want %s", key, got, want)
 		}
 	}
 }
@@ -39,11 +41,13 @@ func TestKeyIsFoundAsItWasTyped(t *testing.T) {
 		`user200/`:      {"user200"},
 		` BTC/USD / `:   {understudy.Key("BTC/USD")},
 		`#"BTC/USD"/#7`: {understudy.Key("BTC/USD", 7)},
+		`a / b`:         {understudy.Key("a / b"), understudy.Key("a", "b")},
+		`BTC/USD / #1`:  {"BTC.~USD//00000000000000000001"},
 		`BTC.~USD`:      {understudy.Key("BTC/USD")},
 	} {
 		for _, key := range want {
-			if got := keysMeantBy(text); !slices.Contains(got, string(key)) {
-				t.Errorf("keysMeantBy(%s) = %q, which lacks %q", text, got, key)
+			if got := Meanings(text); !slices.Contains(got, string(key)) {
+				t.Errorf("Meanings(%s) = %q, which lacks %q", text, got, key)
 			}
 		}
 	}
@@ -73,9 +77,38 @@ func TestRandomKeyIsFoundByWhatIsShown(t *testing.T) {
 			continue
 		}
 
-		shown := showKey(key)
-		if found := keysMeantBy(shown); !isLegible(shown) || !slices.Contains(found, key) {
-			t.Fatalf("the key %q is shown as %q, which finds %q", key, shown, found)
+		if name := randomText(); !slices.Contains(Meanings(name), tables.Key(name)) {
+			t.Fatalf("the name %q finds only %q", name, Meanings(name))
+		}
+		if exact := Exact(key); !isLegible(exact) || Parse(exact) != key {
+			t.Fatalf("the key %q is shown as %q, which a command takes for %q", key, exact, Parse(exact))
+		}
+
+		for _, key := range []string{key, tables.EventKey(key, random.Uint64N(1000))} {
+			shown := Show(key)
+			_, event, _ := AsEvent(Parse(shown))
+			if Parse(shown) != key && event != key {
+				t.Fatalf("the key %q is shown as %q, which a command takes for %q", key, shown, Parse(shown))
+			}
+			if found := Meanings(shown); !isLegible(shown) || !slices.Contains(found, key) {
+				t.Fatalf("the key %q is shown as %q, which finds %q", key, shown, found)
+			}
+		}
+	}
+}
+
+func TestKeyArgumentIsFormattedLikeKey(t *testing.T) {
+	for text, want := range map[string]string{
+		``:              "",
+		`a/b/`:          "a/b/",
+		`#"BTC/USD"`:    string(understudy.Key("BTC/USD")),
+		`#"a\"/"/#7/b`:  string(understudy.Key(`a"/`, 7, "b")),
+		`##"a/b"`:       `#"a/b"`,
+		`#"a/b`:         `#"a/b`,
+		`#"a"b/BTC.~US`: `#"a"b/BTC.~US`,
+	} {
+		if got := Parse(text); got != want {
+			t.Errorf("Parse(%s) = %q, want %q", text, got, want)
 		}
 	}
 }

@@ -77,7 +77,7 @@ var layers = []layer{
 	{"replica/internal/node", []string{"internal/snapshot", ".", "proto", "orderstate", "journal",
 		"internal/checkpoint",
 		"internal/storeguard", "internal/wire", "internal/schema", "internal/turn", "internal/replay", "election",
-		"internal/tables", "internal/method",
+		"internal/tables", "internal/method", "internal/keytext",
 		"internal/live", "replica/internal"},
 		"runs the goroutines and talks to etcd and peers; the public API depends on it, never the reverse"},
 	{"replica/internal/core/frontend", []string{"election", "internal/groupview",
@@ -87,6 +87,7 @@ var layers = []layer{
 		"internal/tables", "replica/internal/waiters", "replica/internal/admission", "replica/internal/signature"},
 		"serves clients through a member, independently of etcd, peers and the journal"},
 	{"replica/internal/core/executor", []string{"proto", "orderstate", "internal/checkpoint", "internal/wire",
+		"internal/keytext",
 		"internal/turn", "internal/method", "internal/tables", "replica/internal/locks", "replica/internal/nested",
 		"replica/internal/state/idempotency", "replica/internal/work", "replica/internal/state/replies",
 		"replica/internal/timers", "replica/internal/state/slots", "replica/internal/rules/verify",
@@ -97,7 +98,8 @@ var layers = []layer{
 	duty("fire", "replica/internal/locks", "replica/internal/timers"),
 	duty("migrate", "internal/schema", "internal/turn", "replica/internal/locks", "replica/internal/state/slots",
 		"replica/internal/quota"),
-	duty("move", "internal/schema", "internal/wire", "replica/internal/state/idempotency",
+	duty("move", "replica/internal/nested",
+		"internal/schema", "internal/wire", "replica/internal/state/idempotency",
 		"replica/internal/state/slots", "replica/internal/quota"),
 	duty("sweep", "replica/internal/locks"),
 	duty("deadletter", "internal/wire", "replica/internal/locks", "replica/internal/nested"),
@@ -155,6 +157,7 @@ var layers = []layer{
 		"test services use the public handler API, and give each replica its own timer handlers"},
 	{"internal/tables", []string{"proto", "internal/wire", "internal/numbering", "internal/pages"},
 		"it holds rows, independently of how they are replicated"},
+	{"internal/keytext", []string{"internal/tables"}, "it only converts between keys and text"},
 	{"internal/schema", []string{"proto", "internal/tables"}, "its decisions depend only on their arguments"},
 	{"internal/inspect", []string{"proto", "internal/tables"}, "replicas and understudyctl read rows in the same way"},
 	{"internal/method", []string{"proto", "internal/tables"}, "it only interprets options and requests"},
@@ -167,7 +170,8 @@ var layers = []layer{
 	{"replica/internal/work", nil, "it only manages goroutines"},
 	{"replica/internal/locks", []string{"replica/internal/admission"},
 		"scheduling precedes ordering, so it needs no protocol state"},
-	{"replica/internal/nested", []string{"proto", "orderstate", "internal/turn", "internal/tables", "internal/wire"},
+	{"replica/internal/nested", []string{"proto", "orderstate", "internal/turn", "internal/tables", "internal/wire",
+		"internal/keytext"},
 		"it reaches the log and the connections through interfaces"},
 	{"internal/live", []string{"orderstate", "internal/tables"},
 		"a live read has no replicated state, so it reaches the replica through two interfaces"},
@@ -180,7 +184,7 @@ var layers = []layer{
 // duty returns the layer of a primary's duty, which may import the core and the listed packages.
 func duty(name string, allowed ...string) layer {
 	core := []string{"proto", "orderstate", "internal/tables", "replica/internal/core/member",
-		"replica/internal/core/executor"}
+		"replica/internal/core/executor", "internal/keytext"}
 	return layer{"replica/internal/duty/" + name, append(core, allowed...),
 		"a duty uses the core and no other duty, so that each can be read and removed on its own"}
 }

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/understudy-rpc/understudy/internal/keytext"
 	"github.com/understudy-rpc/understudy/internal/logs"
 	"github.com/understudy-rpc/understudy/orderstate"
 	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
@@ -72,8 +73,8 @@ func (in *incarnation) watchdog() {
 // watchdog's timer, and readiness would pass although that handler is stuck.
 func (in *incarnation) logSlowHandlers(pollTurn func() (string, bool)) (worst slowHandler) {
 	if turns := in.machine.SlowTurns(); len(turns) > 0 {
-		in.log.Warn("slow handler is blocking its keys", "method", turns[0].Method, "keys", turns[0].Keys,
-			"in_side_effect", turns[0].Parked, "slow_handlers", len(turns))
+		in.log.Warn("slow handler is blocking its keys", "method", turns[0].Method,
+			"keys", keytext.ShowAll(turns[0].Keys), "in_side_effect", turns[0].Parked, "slow_handlers", len(turns))
 		for _, t := range turns {
 			// A handler that waits for a side effect (Parked) blocks only its keys, or all keys if
 			// it has none. One that keeps running also prevents checkpoints and log compaction.

@@ -69,10 +69,11 @@ export const [etcd, pageURL] = await printedAddresses(dev, 2);
 
 /**
  * startUI serves another status page, whose process a test may stop without stopping etcd.
+ * @param {...string} groups
  * @returns {Promise<{ ui: ChildProcess, url: string }>}
  */
-export async function startUI() {
-  const ui = start('understudyctl', ['ui', '--browse', '--etcd', etcd, '--listen', '127.0.0.1:0']);
+export async function startUI(...groups) {
+  const ui = start('understudyctl', ['ui', ...groups, '--browse', '--etcd', etcd, '--listen', '127.0.0.1:0']);
   const [url] = await printedAddresses(ui, 1);
   return { ui, url };
 }

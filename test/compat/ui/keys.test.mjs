@@ -81,11 +81,12 @@ test('random names are found by what the page shows', async (t) => {
 
 test('names are found as they were typed', async (t) => {
   const url = await store('typed', [['BTC/USD'], ['St.Étienne'], ['#7'], [7], ['a  b'], ['user200', 'x'],
-    ['EUR/USD'], ...numbered(['EUR/USD'], 30), ['EUR', 'USD'], ...numbered(['EUR', 'USD'], 24)]);
+    ['x / y'], ['EUR/USD'], ...numbered(['EUR/USD'], 30), ['EUR', 'USD'], ...numbered(['EUR', 'USD'], 24)]);
   const page = await open(t, url);
   await see(page, '#rows td', 'row');
   for (const [text, want] of Object.entries({
-    'BTC/USD': ['BTC/USD'], 'St.Étienne': ['St.Étienne'], '#7': ['"#7"', '#7'], 'a  b': ['a  b'],
+    'BTC/USD': ['"BTC/USD"'], 'St.Étienne': ['"St.Étienne"'], 'x / y': ['"x / y"'],
+    '#7': ['"#7"', '#7'], 'a  b': ['a  b'],
     'user200/': ['user200 / x'], 'EUR/USD / #3': ['EUR/USD / #3'], 'a b': [],
   })) {
     assert.deepEqual((await search(page, text)).map(([key]) => key), want);
@@ -140,7 +141,9 @@ test('a tap on a phone shows the rows', async (t) => {
   await store('phone', [...numbered(['St.Étienne'], 30), ['St.Étienne', 'x'.repeat(200)]]);
   const page = await open(t, `${pageURL}#phone`, phone);
   await page.getByRole('link', { name: 'Tables' }).tap();
-  await readRows(page, () => page.getByRole('link', { name: 'accounts' }).tap());
+  const link = page.getByRole('link', { name: 'accounts' });
+  assert.ok((await link.boundingBox()).height >= 44);
+  await readRows(page, () => link.tap());
   const { y, height } = await page.locator('#rows tbody tr').first().boundingBox();
   assert.ok(y >= 0 && y + height <= phone.viewport.height, `the first row is at ${y}`);
   await picture(page, 'keys-phone');
@@ -160,5 +163,29 @@ test('a search in the wrong shard leads to the right one', async (t) => {
 
   const page = await open(t, `${pageURL}#bank.s1&table=accounts&key=BTC/USD`);
   await page.locator('#rows').getByRole('link', { name: 'bank.s2' }).click();
-  await see(page, '#rows tr', 'BTC/USD"BTC/USD"');
+  await see(page, '#rows tr', '"BTC/USD""BTC/USD"');
+});
+
+test('the keys of a topic and of a timer', async (t) => {
+  await store('kinds', [['ann']]);
+  await client('kinds', 'call', 'Trade', 'BTC/USD');
+  const page = await open(t, `${pageURL}#kinds&table=trades`);
+  await see(page, '#rows code', 'BTC/USD / #1');
+  await see(page, '#rows', 'sorted by a hash of their first name');
+  for (const text of ['BTC/USD / #1', 'BTC/USD']) {
+    assert.deepEqual((await search(page, text)).map(([key]) => key), ['BTC/USD / #1']);
+  }
+
+  await client('kinds', 'call', 'Remind', 'BTC/USD');
+  await page.goto(`${pageURL}#kinds&table=understudy.timer.reminder`);
+  await see(page, '#rows tr', '"BTC/USD"');
+  assert.doesNotMatch(await page.locator('#rows').innerText(), /\.~/);
+});
+
+test('quick presses of Next page turn a page each', async (t) => {
+  const page = await open(t, await store('quick', numbered(['ann'], 110)));
+  await see(page, '#read-at', 'page 1,');
+  await page.locator('#next').evaluate((button) => [1, 2, 3].forEach(() => button.click()));
+  await see(page, '#read-at', 'page 4,');
+  await see(page, '#rows code', 'ann / #75');
 });

@@ -14,13 +14,15 @@ import { client, ctl, dir, eventually, open, pageURL, phone, picture, see, serve
 const comparable = (lines) => lines.map((line) => line.replace(/\d\d:\d\d:\d\d|\b[\d.m]*\d[µm]?s\b/g, 'TIME')).sort();
 
 /**
- * printedNotices returns the lines below the table of replicas, or else the command's error.
+ * printedNotices returns the lines below the table of replicas, or else the command's error. It omits
+ * the figures of tasks, which the page has in a card.
  * @param {string} group
  * @returns {Promise<string[]>}
  */
 async function printedNotices(group) {
   const { stdout, stderr } = await ctl('status', group).then((stdout) => ({ stdout }), (failure) => failure);
-  return (stdout ? stdout.split('\n\n')[2] : stderr.replace(/^understudyctl: /, '')).trim().split('\n');
+  return (stdout ? stdout.split('\n\n')[2] : stderr.replace(/^understudyctl: /, '')).trim().split('\n')
+    .filter((line) => !/^task \w+(:| last failed) /.test(line));
 }
 
 /**
@@ -44,7 +46,8 @@ test('a replica that waits for create', async (t) => {
   const page = await open(t, pageURL);
   await see(page, '#store .notice', 'understudyctl create GROUP');
   await page.goto(`${pageURL}#early`);
-  await expectNotices(page, 'early', /run understudyctl create early/);
+  await see(page, '#group .notice', 'run understudyctl create early');
+  assert.doesNotMatch(await page.locator('main').innerText(), /reattach|snapshot restore/);
   await ctl('create', 'early');
   await expectNotices(page, 'early', /no backup is ready/);
 });
@@ -58,15 +61,14 @@ test('a failing task, a dead timer and a dead one-way call', async (t) => {
   assert.equal(await page.locator('#groups a[href="#wallet"] .warning').count(), 0);
 
   await client('wallet', 'call', 'Notify', 'BTC/USD');
-  await see(page, '[aria-label=Tasks] tr', /^webhook\d\d10.*the receiver answered <h1>503<\/h1>BTC\/USD at /);
-  await see(page, '#groups a[href="#wallet"] .warning', '2');
+  await see(page, '[aria-label=Tasks] tr', /^webhook\d\d10.*the receiver answered <h1>503<\/h1>"BTC\/USD" at /);
+  await see(page, '#groups a[href="#wallet"] .warning', '1');
   assert.equal(await page.locator('h1').count(), 1);
 
   await client('wallet', 'call', 'Remind', 'ada');
   await client('wallet', 'call', 'Post', 'ada');
   await expectNotices(page, 'wallet',
-    /task webhook: .* 1 being retried; run understudyctl dead-letters list wallet --pending/,
-    /task webhook last failed for key "BTC\/USD": the receiver answered/,
+    /task webhook is failing; run understudyctl dead-letters list wallet --pending/,
     /1 timers and 1 one-way calls have failed; run understudyctl dead-letters list wallet/);
   await picture(page, 'tasks');
 
@@ -88,6 +90,7 @@ test('a full quota', async (t) => {
     }
   }, /ResourceExhausted/);
   await expectNotices(page, 'full', /has reached its quota.*; delete rows, or add memory/);
+  await see(page, '[aria-label="Rejected calls"] tr', /^a00[1-9]/);
 });
 
 test('a failing migration', async (t) => {

@@ -162,7 +162,7 @@ func TestOperatorDiscardsATaskThatKillsItsProcess(t *testing.T) {
 
 	// As the runbook says, the operator looks for the task whose attempts keep rising.
 	find, discard := crashLoopCommands(t)
-	operator.await("understudyctl status bank", `task payout: .* being retried; run understudyctl dead-letters list`)
+	operator.await("understudyctl status bank", `task payout is failing.* run understudyctl dead-letters`)
 	suspect := regexp.MustCompile(`(?m)^bank +\S+ +(\S+) .* attempt ([2-9]), .* request "fatal"$`)
 	var key string
 	err = process.Poll(t.Context(), time.Minute, func() error {

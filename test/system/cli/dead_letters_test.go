@@ -51,9 +51,10 @@ func TestDeadLetterCommands(t *testing.T) {
 	wantOutput(t, exitOK, `test +understudy.timer.add +b +NotFound .* attempt 1`, "dead-letters", "list", "test")
 	wantOutput(t, exitUsage, `--all`, "dead-letters", "discard", "test")
 	wantOutput(t, exitOK, `^no dead letters`, "dead-letters", "discard", "test", "--table", "understudy.outbox")
+	wantOutput(t, exitFailed, `no task or timer`, "dead-letters", "list", "test", "--table", "understudy.typo")
 	wantOutput(t, exitOK, `"Key": "b"`, "dead-letters", "discard", "test", "--key", "b", "--output", "json")
 	env.invoke(counterAdd, 1)
-	wantOutput(t, exitOK, `a/\d.*a/\d`, "dead-letters", "retry", "test", "--all")
+	wantOutput(t, exitOK, `a / \d.*a / \d`, "dead-letters", "retry", "test", "--all")
 	waitForOutput(t, `"Pending": 0,\s+"Dead": 0`, "status", "test", "--output", "json")
 	env.wantCount(21)
 	wantOutput(t, exitNoPrimary, `missing`, "dead-letters", "list", "missing")
@@ -66,7 +67,7 @@ func TestPendingTaskCommands(t *testing.T) {
 	env.start("a")
 	waitForOutput(t, `^no pending tasks\n`, "dead-letters", "list", "test", "--pending")
 	env.invoke("/test.Hooks/Notify", 1)
-	waitForOutput(t, `task notify: 0 running, 0 waiting, 1 being retried; run understudyctl dead-letters list test`,
+	waitForOutput(t, `task notify: 0 running, 0 waiting, 1 being retried\n.*is failing; run .*dead-letters list test`,
 		"status", "test")
 
 	const row = `test +understudy.timer.notify +alice +Unavailable .* error "the receiver is down", .*order shipped`

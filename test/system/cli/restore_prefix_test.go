@@ -168,14 +168,14 @@ func TestRestoreUnderAnotherPrefixDeliversTheOutbox(t *testing.T) {
 
 	// Those to another service may have been sent, and so wait for an operator.
 	ledger.await(t, "ann/3")
-	wantOutput(t, exitOK, `ann/.*ann/`, "dead-letters", "retry", "test", "--key", "ann")
+	wantOutput(t, exitOK, `ann / .*ann / `, "dead-letters", "retry", "test", "--key", "ann")
 	ledger.await(t, "ann/3", "ann/1", "ann/2")
-	wantOutput(t, exitOK, `bob/`, "dead-letters", "discard", "test", "--key", "bob")
+	wantOutput(t, exitOK, `bob / `, "dead-letters", "discard", "test", "--key", "bob")
 
 	env.startMail("test", env.newSender(own), replica.WithShard("two"))
 	waitForOutput(t, `a +primary`, "status", "test.two")
 	wantOutput(t, exitOK, ``, "shards", "init", "test", "--yes")
 	wantOutput(t, exitOK, ``, "shards", "move", "test", "test.two", "--key", "cy")
-	wantOutput(t, exitOK, `test.two .*cy/`, "dead-letters", "retry", "test", "--all")
+	wantOutput(t, exitOK, `test.two .*cy / `, "dead-letters", "retry", "test", "--all")
 	ledger.await(t, "ann/3", "ann/1", "ann/2", "cy/1")
 }

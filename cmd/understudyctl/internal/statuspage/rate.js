@@ -15,6 +15,12 @@ import { clockTime, number } from './format.js';
 const chartWindow = 300_000; // ms
 
 /**
+ * rateText keeps a decimal of a rate below 1, which would otherwise read 0 beside a visible spike.
+ * @type {(rate: number) => string}
+ */
+const rateText = (rate) => (rate > 0 && rate < 1 ? Math.max(rate, 0.1).toFixed(1) : number(rate));
+
+/**
  * extendSeries adds a sample. Counters belong to one process, so it compares the current primary
  * with that replica's own previous sample.
  * @param {Series | undefined} series
@@ -53,14 +59,14 @@ export function rateCard(group, { at, points }) {
   /** @type {(time: number) => number} */
   const x = (time) => (100 * (time - first.at)) / (at - first.at);
   const peak = Math.max(...points.map((p) => p.rate));
-  const line = points.map((p) => `${x(p.at)},${99 - (88 * p.rate) / (peak || 1)}`).join(' ');
+  const line = points.map((p) => `${x(p.at)},${99 - (88 * p.rate) / Math.max(peak, 1)}`).join(' ');
   const markers = group.Events?.filter((e) => e.From).map((e) => {
     const position = x(Date.parse(e.At));
     return el('line', { class: e.Kind, x1: position, x2: position, y1: 0, y2: 100 });
   });
   return card('Call rate',
-    el('header', {}, el('strong', { class: 'rate' }, last.at === at ? number(last.rate) : '–'), muted('per second'),
-      muted(`peak ${number(peak)}`)),
+    el('header', {}, el('strong', { class: 'rate' }, last.at === at ? rateText(last.rate) : '–'), muted('per second'),
+      muted(`peak ${rateText(peak)}`)),
     el('svg', { viewBox: '0 0 100 100', preserveAspectRatio: 'none', role: 'img', 'aria-label': 'Calls per second' },
       el('polygon', { points: `0,100 ${line} ${x(last.at)},100` }), el('polyline', { points: line }), markers),
     el('header', {}, muted(clockTime(first.at)), muted(clockTime(at))));

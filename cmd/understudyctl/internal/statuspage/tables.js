@@ -16,6 +16,10 @@ const keyInput = /** @type {HTMLInputElement} */ (byId('key'));
 let shown;
 /** @type {string | null} where the next page starts */
 let nextPosition = null;
+/** Whether a page has been requested with Next page, and has yet to arrive. */
+let isTurning = false;
+/** The presses of Next page meanwhile. */
+let queuedTurns = 0;
 /** Aborts the reads for that route, so that a late answer never appears under another heading. */
 let reads = new AbortController();
 
@@ -80,7 +84,8 @@ function rowsView(route, page) {
   const elsewhere = page.Elsewhere && el('p', {}, 'This key may belong to another shard. Search in',
     page.Elsewhere.map((group) => [' ', el('a', { href: link({ ...route, group, after: [] }) }, group)]));
   if (page.Rows) {
-    return [table(['Key', 'Value'], page.Rows.map((r) => [el('code', {}, r.key), rowValue(r)])), elsewhere];
+    const order = !route.key && muted('The rows are sorted by a hash of their first name, and then by key.');
+    return [table(['Key', 'Value'], page.Rows.map((r) => [el('code', {}, r.key), rowValue(r)])), elsewhere, order];
   }
 
   const hint = route.key && ' Type whole names, from the first, as in: BTC/USD / orders / #7';
@@ -100,6 +105,32 @@ function showPaging(route, next) {
 }
 
 /**
+ * turnPage opens the next page, if there is one. A press during the read of a page applies after it.
+ * @returns {void}
+ */
+function turnPage() {
+  if (isTurning) {
+    queuedTurns++;
+  } else if (shown && nextPosition) {
+    isTurning = true;
+    navigate({ after: [...shown.after, nextPosition] });
+  }
+}
+
+/**
+ * endTurn applies the presses of Next page that have waited for a read, unless that is superseded.
+ * @param {AbortSignal} signal of that read
+ * @returns {void}
+ */
+function endTurn(signal) {
+  if (signal.aborted) return;
+  const turns = nextPosition ? queuedTurns : 0;
+  isTurning = false;
+  queuedTurns = Math.max(turns - 1, 0);
+  if (turns > 0) turnPage();
+}
+
+/**
  * loadTables shows the tables and the rows that route selects, or hides the browser.
  * @param {Route} route
  * @returns {void}
@@ -108,6 +139,11 @@ export function loadTables(route) {
   const { group, table: name, key, after } = route;
   const isOtherGroup = group !== shown?.group || shown.table === null;
   const isOtherTable = isOtherGroup || name !== shown?.table;
+  const isNextPage = !isOtherTable && key === shown?.key && after.length === shown.after.length + 1;
+  if (!isNextPage) {
+    isTurning = false;
+    queuedTurns = 0;
+  }
   shown = route;
   reads.abort();
   reads = new AbortController();
@@ -129,11 +165,12 @@ export function loadTables(route) {
 
   // This also scrolls to the table, and a narrow screen hides the link that had the focus.
   if (isOtherTable) byId('table-name').focus();
+  const { signal } = reads;
   void read(byId('rows'), { group, table: name, key, after: after.at(-1) ?? '' }, (/** @type {RowPage} */ page) => {
     showPaging(route, page.Next);
     patch(byId('read-at'), `page ${number(after.length + 1)}, read at ${clockTime(Date.now())}`);
     return rowsView(route, page);
-  });
+  }).then(() => endTurn(signal));
 }
 
 /**
@@ -153,8 +190,7 @@ byId('search').addEventListener('submit', (event) => {
   navigate({ key: keyInput.value, after: [] });
 });
 byId('previous').addEventListener('click', () => {
-  if (shown?.after.length) navigate({ after: shown.after.slice(0, -1) });
+  const { after } = currentRoute(); // shown follows the address only with a delay
+  if (after.length > 0) navigate({ after: after.slice(0, -1) });
 });
-byId('next').addEventListener('click', () => {
-  if (shown && nextPosition) navigate({ after: [...shown.after, nextPosition] });
-});
+byId('next').addEventListener('click', turnPage);

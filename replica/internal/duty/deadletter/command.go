@@ -54,8 +54,10 @@ func newCommand(req *pb.DeadLettersRequest, rows *tables.DB) (*command, error) {
 	}
 	c := &command{action: a, rows: rows, key: string(req.GetKey()), inherited: req.GetInherited()}
 
-	switch name := req.GetTable(); {
-	case name == "" || tables.IsReserved(name):
+	name := req.GetTable()
+	holdsWork := (tables.IsTimerTable(name) || tables.IsOutboxTable(name)) && rows.Catalog().Tables[name] != nil
+	switch {
+	case name == "" || holdsWork:
 		c.table = name
 	case rows.Catalog().Timers[name] != nil:
 		c.timer = name

@@ -39,6 +39,8 @@ var (
 	dir        = flag.String("dir", "", "`directory` of the journal; without one, the mode is development")
 	archiveDir = flag.String("archive", "", "`directory` of the archive")
 	quota      = flag.Int("quota", 64<<20, "state quota in `bytes`")
+	inMemory   = flag.Bool("in-memory", false, "have no journal, although the mode is not development")
+	timeout    = flag.Duration("failure-timeout", 0, "the group's failure timeout; 0 selects the default")
 	migrate    = flag.Bool("migrate", false, "declare a migration that fails")
 )
 
@@ -49,6 +51,7 @@ type (
 
 var (
 	accounts = understudy.NewTable[*text]("accounts")
+	trades   = understudy.NewTopic[*pb.TopicCounter]("trades", "value", 100)
 	reminder = understudy.NewTimer("reminder")
 	webhook  = understudy.NewTask[*text, *empty]("webhook", time.Hour)
 )
@@ -58,6 +61,7 @@ type wallet struct{ self *grpc.ClientConn }
 var walletDesc = testservice.Describe("test.Wallet",
 	testservice.Unary("Open", wallet.open).Key("value"), testservice.Unary("Store", wallet.store),
 	testservice.Unary("Notify", wallet.notify), testservice.Unary("Remind", wallet.remind),
+	testservice.Unary("Hold", wallet.hold).Key("value"), testservice.Unary("Trade", wallet.trade),
 	testservice.Unary("Post", wallet.post), testservice.Unary("Refuse", wallet.refuse).OneWay())
 
 // open stores the row of one name.
@@ -81,6 +85,21 @@ func (wallet) store(ctx context.Context, in *text) (*empty, error) {
 		}
 		accounts.Put(ctx, understudy.Key(parts...), wrapperspb.String(fmt.Sprint("row ", i)))
 	}
+	return new(empty), nil
+}
+
+// hold keeps the key of one name for seconds.
+func (wallet) hold(ctx context.Context, _ *text) (*empty, error) {
+	_, err := understudy.SideEffect(ctx, "wait", func(context.Context) ([]byte, error) {
+		time.Sleep(8 * time.Second)
+		return nil, nil
+	})
+	return new(empty), err
+}
+
+// trade appends an event under one name.
+func (wallet) trade(ctx context.Context, in *text) (*empty, error) {
+	trades.Append(ctx, understudy.Key(in.Value), new(pb.TopicCounter))
 	return new(empty), nil
 }
 
@@ -154,7 +173,9 @@ func run(ctx context.Context, args []string) error {
 }
 
 func serve(ctx context.Context, self *grpc.ClientConn) error {
-	declared := []understudy.Declaration{accounts, reminder.Handle(failReminder), webhook.Handle(failWebhook, nil)}
+	declared := []understudy.Declaration{
+		accounts, trades, reminder.Handle(failReminder), webhook.Handle(failWebhook, nil),
+	}
 	if *migrate {
 		declared = append(declared, accounts.Migrate(understudy.NewMigration("currencies"), failMigration))
 	}
@@ -162,9 +183,15 @@ func serve(ctx context.Context, self *grpc.ClientConn) error {
 	if *shard != "" {
 		opts = append(opts, replica.WithShard(*shard))
 	}
-	if *dir == "" {
+	if *timeout > 0 {
+		opts = append(opts, replica.WithFailureTimeout(*timeout))
+	}
+	switch {
+	case *inMemory:
+		opts = append(opts, replica.WithoutBootstrap())
+	case *dir == "":
 		opts = append(opts, replica.WithDevelopment())
-	} else {
+	default:
 		j, err := openJournal()
 		if err != nil {
 			return err
