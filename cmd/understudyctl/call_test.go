@@ -18,7 +18,8 @@ import (
 	"github.com/understudy-rpc/understudy/replica"
 )
 
-// serveWithoutEtcd starts the only replica of the service shop, and returns its address for clients.
+// serveWithoutEtcd starts the only replica of the service shop, and returns its address for
+// clients.
 func serveWithoutEtcd(t *testing.T, opts ...replica.Option) string {
 	t.Helper()
 	r, err := replica.New(t.Context(), "shop", replica.Tables(items), append(opts,

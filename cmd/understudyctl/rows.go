@@ -166,7 +166,8 @@ and moving slots. --timeout applies to each page. For one consistent state, scan
 	})
 }
 
-// scannedKeys is like argumentKeys for scan, which continues after the key start unless it is empty.
+// scannedKeys is like argumentKeys for scan, which continues after the key start unless it is
+// empty.
 func scannedKeys(text, start string) []string {
 	keys := argumentKeys(text)
 	keys[0] = strings.TrimSuffix(keys[0], "/")

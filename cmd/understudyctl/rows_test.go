@@ -217,7 +217,8 @@ func TestReadRowsAndCall(t *testing.T) {
 		want(exitOK, pattern, "call shop "+line)
 	}
 	want(exitOK, `^{}\n$`, `call shop Post {"name":"k2"}`)
-	want(exitOK, `^{"keyBase64":"azIv/w==","keyText":"k2 / [^,]*","value":{"name":"k2"}}\n$`, "scan shop items k2 --after k2/#19")
+	want(exitOK, `^{"keyBase64":"azIv/w==","keyText":"k2 / [^,]*","value":{"name":"k2"}}\n$`,
+		"scan shop items k2 --after k2/#19")
 	want(exitFailed, "OutOfRange: negative", `call shop Add {"name":"k1","number":-1}`)
 	want(exitFailed, `FailedPrecondition: .*has no key.*name a group with --group\n$`, "call shop Count")
 	want(exitFailed, regexp.QuoteMeta(`"dd" does not identify one of the methods /test.Shop/Add,`), "call shop dd")

@@ -150,8 +150,8 @@ func Parse(text string) string {
 }
 
 // Meanings returns the valid keys that a person can mean by text, sorted and each once. It accepts
-// the result of Show, names as they were typed, and stored paths. BTC/USD is thus either one name or
-// two, and #7 either an integer or a name.
+// the result of Show, names as they were typed, and stored paths. BTC/USD is thus either one name
+// or two, and #7 either an integer or a name.
 func Meanings(text string) (keys []string) {
 	trimmed := strings.TrimSpace(text)
 	asPrefix := strings.TrimSpace(strings.TrimSuffix(trimmed, "/"))
