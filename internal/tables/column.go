@@ -12,6 +12,8 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 	"google.golang.org/protobuf/types/known/durationpb"
 	"google.golang.org/protobuf/types/known/timestamppb"
+
+	"github.com/understudy-rpc/understudy/internal/wire"
 )
 
 // A column encodes its field's values so that their byte order is their natural order, and none is
@@ -127,6 +129,11 @@ func (c *column) appendField(b, row []byte) []byte {
 // want is ignored.
 func lookup(message []byte, field protowire.Number, want protowire.Type) (n uint64, data []byte, found bool) {
 	for len(message) > 0 {
+		if number, _, size := wire.ShortField(message); size > 0 && number != field {
+			message = message[size:]
+			continue
+		}
+
 		number, wireType, size := protowire.ConsumeField(message)
 		if size < 0 { // the rest is malformed
 			break

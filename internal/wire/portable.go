@@ -36,12 +36,36 @@ type valueSum struct {
 
 // sumValue hashes b as a message if it is one, and otherwise as bytes.
 func sumValue(b []byte, depth int) valueSum {
-	if !isPadding(b) {
+	if !isPadding(b) && mayBeMessage(b) {
 		if v, size := sumMessage(b, depth); size == len(b) {
 			return v
 		}
 	}
 	return valueSum{sum: sumBytes(b), inList: true}
+}
+
+// mayBeMessage returns false only if b is not a message. Text often starts like one, and hashing
+// those fields in vain costs more than this pass.
+func mayBeMessage(b []byte) bool {
+	for len(b) > 0 {
+		_, _, size := ShortField(b)
+		if size == 0 {
+			number, kind, tagSize := protowire.ConsumeTag(b)
+			if tagSize < 0 {
+				return false
+			}
+			if kind == protowire.StartGroupType { // sumMessage has its own rules for a group's end
+				return true
+			}
+			valueSize := protowire.ConsumeFieldValue(number, kind, b[tagSize:])
+			if valueSize < 0 {
+				return false
+			}
+			size = tagSize + valueSize
+		}
+		b = b[size:]
+	}
+	return true
 }
 
 // isPadding reports whether b is a long repetition of one byte. That often parses as a list of
