@@ -67,7 +67,7 @@ func (m *Map[K]) Get(key K) []byte {
 		return nil
 	}
 
-	i, found := p.search(string(key))
+	i, found := p.lookup(string(key))
 	if !found {
 		return nil
 	}
@@ -115,7 +115,7 @@ func (m *Map[K]) Set(key K, value []byte) (old []byte) {
 	stored := string(key)
 	bound, p := m.makeRoom(stored, cellSize(stored, value))
 
-	i, found := p.search(stored)
+	i, found := p.locate(stored)
 	if !found {
 		p.order = slices.Insert(p.order, i, p.store(stored, value))
 		m.rows++
@@ -143,7 +143,7 @@ func (m *Map[K]) Delete(key K) (old []byte) {
 	if p == nil { // m has never been written
 		return nil
 	}
-	i, found := p.search(string(key))
+	i, found := p.lookup(string(key))
 	if !found {
 		return nil
 	}

@@ -89,7 +89,7 @@ func (p pair) check() {
 			p.t.Errorf("page %.20q starts with %.20q", bound, page.key(0))
 		case page.weight() != packed.weight(), page.weight() > maxWeight+maxCell:
 			p.t.Errorf("page %.20q has weight %d, and its rows %d", bound, page.weight(), packed.weight())
-		case page.isSparse(), packed.isSparse(), cap(page.cells) > int(firstLarge):
+		case page.isSparse(), packed.isSparse(), cap(page.cells) > firstLarge:
 			p.t.Errorf("page %.20q uses %d of %d bytes", bound, page.liveBytes, cap(page.cells))
 		}
 		return true

@@ -2,7 +2,6 @@ package pages
 
 import (
 	"slices"
-	"sort"
 	"unsafe"
 )
 
@@ -17,6 +16,11 @@ const maxEntries = 32
 type node struct {
 	generation Generation
 	entries    []entry // sorted by bound, and not empty
+	summary    summary // of the bounds of entries
+}
+
+func newNode(g Generation, entries []entry) *node {
+	return &node{g, entries, summarize(entries)}
 }
 
 // An entry has a page, or else a child.
@@ -31,14 +35,36 @@ type entry struct {
 // entry returns the entry with which a parent refers to n.
 func (n *node) entry() entry { return entry{bound: n.entries[0].bound, child: n} }
 
-// heapSize estimates the bytes of n itself, without its pages and children. It counts the node's
-// own fields as one more entry.
-func (n *node) heapSize() int { return (1 + cap(n.entries)) * int(unsafe.Sizeof(entry{})) }
+// heapSize estimates the bytes of n itself, without its pages and children.
+func (n *node) heapSize() int {
+	return int(unsafe.Sizeof(node{})) + cap(n.entries)*int(unsafe.Sizeof(entry{}))
+}
 
 // search returns the position of the entry to which key belongs, or 0 if key precedes all.
 func (n *node) search(key string) int {
-	// That is the first entry whose successor starts after key, or else the last entry.
-	return sort.Search(len(n.entries)-1, func(i int) bool { return n.entries[i+1].bound > key })
+	first := 0
+	last := len(n.entries) - 1
+
+	// A key without the common prefix precedes all the summarized bounds, or follows them all.
+	head, hasPrefix := n.summary.headOf(key)
+	if !hasPrefix {
+		if key < string(n.summary.prefix[:n.summary.prefixSize]) {
+			return first
+		}
+		return last
+	}
+
+	// Find the last entry whose bound does not exceed key.
+	for first < last {
+		middle := (first + last + 1) / 2
+		h := n.summary.heads[middle]
+		if h < head || (h == head && n.entries[middle].bound <= key) {
+			first = middle
+		} else {
+			last = middle - 1
+		}
+	}
+	return first
 }
 
 // The directions of a walk.
@@ -79,13 +105,13 @@ func (m *Map[K]) find(key string) (bound string, p *page) {
 // keep the bounds sorted. No other operation changes the tree.
 func (m *Map[K]) replace(bound string, with ...entry) {
 	if m.root == nil {
-		m.root = &node{m.generation, append([]entry(nil), with...)}
+		m.root = newNode(m.generation, append([]entry(nil), with...))
 		return
 	}
 
 	m.root = m.replaceBelow(m.root, bound, with)
 	if len(m.root.entries) > maxEntries { // the tree grows by one level
-		m.root = &node{m.generation, m.root.split()}
+		m.root = newNode(m.generation, m.root.split())
 	}
 }
 
@@ -95,7 +121,7 @@ func (m *Map[K]) replace(bound string, with ...entry) {
 func (m *Map[K]) replaceBelow(n *node, bound string, with []entry) *node {
 	if n.generation != m.generation { // a snapshot shares n
 		m.release(n.generation, n.heapSize())
-		n = &node{m.generation, slices.Clone(n.entries)}
+		n = &node{m.generation, slices.Clone(n.entries), n.summary}
 	}
 
 	i := n.search(bound)
@@ -120,11 +146,21 @@ func (m *Map[K]) replaceBelow(n *node, bound string, with []entry) *node {
 // splice replaces the i-th entry of n with any number of entries. If the length changes, splice
 // allocates a new array, so that a node that loses entries also frees their memory.
 func (n *node) splice(i int, with ...entry) {
-	if len(with) == 1 {
-		n.entries[i] = with[0]
+	if len(with) != 1 {
+		n.entries = slices.Concat(n.entries[:i], with, n.entries[i+1:])
+		n.summary = summarize(n.entries)
 		return
 	}
-	n.entries = slices.Concat(n.entries[:i], with, n.entries[i+1:])
+
+	n.entries[i] = with[0]
+	if i == 0 { // the summary omits the first bound
+		return
+	}
+	if head, hasPrefix := n.summary.headOf(with[0].bound); hasPrefix {
+		n.summary.heads[i] = head
+	} else {
+		n.summary = summarize(n.entries)
+	}
 }
 
 // split returns the entries for two new nodes, each with half of the entries of n. Each node gets
@@ -132,7 +168,7 @@ func (n *node) splice(i int, with ...entry) {
 // other half has long replaced.
 func (n *node) split() []entry {
 	middle := len(n.entries) / 2
-	left := &node{n.generation, slices.Clone(n.entries[:middle])}
-	right := &node{n.generation, slices.Clone(n.entries[middle:])}
+	left := newNode(n.generation, slices.Clone(n.entries[:middle]))
+	right := newNode(n.generation, slices.Clone(n.entries[middle:]))
 	return []entry{left.entry(), right.entry()}
 }

@@ -2,6 +2,7 @@ package pages
 
 import (
 	"bytes"
+	"hash/maphash"
 	"slices"
 	"strings"
 	"sync/atomic"
@@ -23,7 +24,7 @@ const (
 	largeWeight = 256
 
 	headerSize   = int(unsafe.Sizeof(page{}))
-	refSize      = int(unsafe.Sizeof(ref(0)))
+	refSize      = int(unsafe.Sizeof(ref{}))
 	largeRowSize = int(unsafe.Sizeof(largeRow{}))
 )
 
@@ -40,14 +41,22 @@ type page struct {
 	spareTaken      atomic.Bool // a copy of the page has taken the spare capacity of cells
 }
 
-// A ref is the offset of a cell, or firstLarge plus an index of page.large.
-type ref uint16
+// A ref refers to a row of a page.
+type ref struct {
+	at  uint16 // the offset of a cell, or firstLarge plus an index of page.large
+	tag uint16 // a hash of the key; see page.lookup
+}
+
+// tagSeed is random, so that no caller can choose keys with equal tags.
+var tagSeed = maphash.MakeSeed()
+
+func tagOf(key string) uint16 { return uint16(maphash.String(tagSeed, key)) }
 
 // firstLarge exceeds every offset, even while two pages are merged.
-const firstLarge ref = 2 * maxWeight
+const firstLarge = 2 * maxWeight
 
 // isLarge reports whether r refers to a large row instead of a cell.
-func (r ref) isLarge() bool { return r >= firstLarge }
+func (r ref) isLarge() bool { return r.at >= firstLarge }
 
 // A largeRow is a row whose key or value does not fit a cell.
 type largeRow struct {
@@ -87,10 +96,10 @@ func DetachValue(value []byte) []byte {
 	return bytes.Clone(value)
 }
 
-// cell returns the encoded cell at the offset r: the key's length, the value's length, the key and
-// the value.
+// cell returns the encoded cell to which r refers: the key's length, the value's length, the key
+// and the value.
 func (p *page) cell(r ref) []byte {
-	rest := p.cells[r:]
+	rest := p.cells[r.at:]
 	keySize := int(rest[0])
 	valueSize := int(rest[1])
 
@@ -103,7 +112,7 @@ func (p *page) cell(r ref) []byte {
 func (p *page) row(i int) (key string, value []byte) {
 	r := p.order[i]
 	if r.isLarge() {
-		large := &p.large[r-firstLarge]
+		large := &p.large[r.at-firstLarge]
 		return large.key, large.value
 	}
 
@@ -135,6 +144,35 @@ func (p *page) search(key string) (i int, found bool) {
 		}
 	}
 	return i, i < len(p.order) && p.key(i) == key
+}
+
+// maxScannedTags is the number of rows above which a binary search beats a pass over the tags.
+const maxScannedTags = 128
+
+// lookup is like search, but i is valid only if the key is found. It usually reads no other key,
+// whereas a binary search waits for the memory of six or more.
+func (p *page) lookup(key string) (i int, found bool) {
+	if len(p.order) > maxScannedTags {
+		return p.search(key)
+	}
+
+	tag := tagOf(key)
+	for i, r := range p.order {
+		if r.tag == tag && p.key(i) == key {
+			return i, true
+		}
+	}
+	return 0, false
+}
+
+// locate returns the same as search, and is faster if the key is likely to exist.
+func (p *page) locate(key string) (i int, found bool) {
+	if len(p.order) <= maxScannedTags {
+		if i, found = p.lookup(key); found {
+			return i, true
+		}
+	}
+	return p.search(key)
 }
 
 // entry returns the entry with which a node refers to p. Its bound is the first key of p, so p must
@@ -197,32 +235,33 @@ func (p *page) refsSize() int { return cap(p.order)*refSize + cap(p.large)*large
 func (p *page) store(key string, value []byte) ref {
 	size := cellSize(key, value)
 	if size == noCell {
-		return p.storeLarge(largeRow{key, value, p.generation})
+		return ref{p.storeLarge(largeRow{key, value, p.generation}), tagOf(key)}
 	}
 
-	offset := ref(len(p.cells))
+	r := ref{uint16(len(p.cells)), tagOf(key)}
 	p.cells = append(p.cells, byte(len(key)), byte(len(value)))
 	p.cells = append(p.cells, key...)
 	p.cells = append(p.cells, value...)
 	p.liveBytes += size
-	return offset
+	return r
 }
 
-// storeLarge is like store for a large row.
-func (p *page) storeLarge(row largeRow) ref {
+// storeLarge appends a large row, and returns its ref.at.
+func (p *page) storeLarge(row largeRow) uint16 {
 	p.large = append(p.large, row)
-	return firstLarge + ref(len(p.large)-1)
+	return firstLarge + uint16(len(p.large)-1)
 }
 
 // removeLarge removes the large row r from p.large, and returns it. The caller must then replace or
 // delete the row's element of p.order.
 func (p *page) removeLarge(r ref) largeRow {
-	removed := p.large[r-firstLarge]
+	removed := p.large[r.at-firstLarge]
 
 	// Fill the hole with the last large row, and update that row's ref in p.order.
 	last := len(p.large) - 1
-	p.large[r-firstLarge] = p.large[last]
-	p.order[slices.Index(p.order, firstLarge+ref(last))] = r
+	p.large[r.at-firstLarge] = p.large[last]
+	moved := slices.IndexFunc(p.order, func(other ref) bool { return int(other.at) == firstLarge+last })
+	p.order[moved].at = r.at
 	p.large = slices.Delete(p.large, last, last+1)
 	return removed
 }
@@ -231,12 +270,12 @@ func (p *page) removeLarge(r ref) largeRow {
 func (p *page) appendRows(from *page, rows []ref) {
 	for _, r := range rows {
 		if r.isLarge() {
-			p.order = append(p.order, p.storeLarge(from.large[r-firstLarge]))
+			p.order = append(p.order, ref{p.storeLarge(from.large[r.at-firstLarge]), r.tag})
 			continue
 		}
 
 		cell := from.cell(r)
-		p.order = append(p.order, ref(len(p.cells)))
+		p.order = append(p.order, ref{uint16(len(p.cells)), r.tag})
 		p.cells = append(p.cells, cell...)
 		p.liveBytes += len(cell)
 	}
@@ -276,12 +315,12 @@ func (p *page) pack(rows []ref, nextSize int, g Generation) *page {
 }
 
 // allocate returns an empty slice with room for n elements and some spare ones. The spare room is
-// at least minSpare, and at least a sixteenth of n. A page can thus take many writes before its
+// at least minSpare, and at least an eighth of n. A page can thus take many writes before its
 // next rewrite.
 func allocate[E any](n, minSpare int) []E {
 	// Unlike make, Grow rounds the capacity up to the allocator's size class. That adds about
-	// another sixteenth, which would be allocated anyway.
-	return slices.Grow([]E(nil), n+max(n/16, minSpare))
+	// a sixteenth, which would be allocated anyway.
+	return slices.Grow([]E(nil), n+max(n/8, minSpare))
 }
 
 // cloneWithSpare returns a copy of s with the same capacity.
