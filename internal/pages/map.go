@@ -18,10 +18,11 @@
 // belongs to the last page whose bound does not exceed it.
 //
 // [Map.Fork] turns a Map into a snapshot, and returns a copy of the next generation. Each node and
-// page records the generation that created it. A Map owns those of its own generation, and changes
-// them in place. It shares the others with its snapshots, and copies them before a write. A
-// [ReleaseFunc] learns how much shared memory the Map stops using, which only snapshots then keep.
-// To release memory means to report it in this way; only the garbage collector frees it.
+// page records the generation that created it. A Map owns those that are newer than all snapshots
+// in use, and changes them in place. It shares the others, and copies them before a write. A
+// snapshot is in use until [Map.Reclaim]. A [ReleaseFunc] learns how much shared memory the Map
+// stops using, which only snapshots then keep. To release memory means to report it in this way;
+// only the garbage collector frees it.
 //
 // The layout depends on the order of the writes, so replicas must not base a shared decision on it.
 package pages
@@ -40,6 +41,7 @@ type Map[K ~string] struct {
 	root       *node // nil before the first write
 	rows       int
 	generation Generation
+	snapshots  snapshots // those from which the Map descends
 	onRelease  ReleaseFunc
 }
 
@@ -51,8 +53,23 @@ type ReleaseFunc func(since Generation, bytes int)
 // Fork returns a copy of m with the next generation, in constant time. m becomes a snapshot, and
 // must never be changed again. Writes to the copy call onRelease, which may be nil.
 func (m *Map[K]) Fork(onRelease ReleaseFunc) *Map[K] {
-	return &Map[K]{root: m.root, rows: m.rows, generation: m.generation + 1, onRelease: onRelease}
+	return &Map[K]{
+		root: m.root, rows: m.rows, generation: m.generation + 1,
+		snapshots: m.snapshots.add(m.generation), onRelease: onRelease,
+	}
 }
+
+// Reclaim lets m change in place what it has shared only with snapshot. m must descend from
+// snapshot. Nothing may use snapshot afterwards, nor any of its other forks. The keys and values
+// that it has returned stay valid.
+//
+// Reclaim may run during reads of m, but not during a write or Fork.
+func (m *Map[K]) Reclaim(snapshot *Map[K]) {
+	m.snapshots = m.snapshots.remove(m.generation, snapshot.generation)
+}
+
+// owns reports whether no snapshot in use shares the memory that generation g has allocated.
+func (m *Map[K]) owns(g Generation) bool { return g >= m.snapshots.firstUnshared(m.generation) }
 
 // Generation returns the generation of m.
 func (m *Map[K]) Generation() Generation { return m.generation }
@@ -193,7 +210,7 @@ func (m *Map[K]) makeRoom(key string, size int) (bound string, p *page) {
 // The copy has its own arrays order and large, but usually shares the cells with p. That is safe,
 // because the copy only appends cells, and the snapshot never reads beyond its own length.
 func (m *Map[K]) own(bound string, p *page) *page {
-	if p.generation == m.generation {
+	if m.owns(p.generation) {
 		return p
 	}
 
@@ -298,9 +315,8 @@ func (m *Map[K]) releaseRefs(p *page) { m.release(p.generation, headerSize+p.ref
 // release reports to m's ReleaseFunc that m has stopped using some bytes, which the generation
 // allocatedIn allocated. It reports nothing if no snapshot shares them.
 func (m *Map[K]) release(allocatedIn Generation, bytes int) {
-	// Memory that m itself has allocated is in no snapshot, so the garbage collector frees it.
-	isShared := allocatedIn < m.generation
-	if isShared && m.onRelease != nil {
+	// Memory that m owns is in no snapshot, so the garbage collector frees it.
+	if !m.owns(allocatedIn) && m.onRelease != nil {
 		m.onRelease(allocatedIn, bytes)
 	}
 }

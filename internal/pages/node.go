@@ -8,8 +8,8 @@ import (
 // maxEntries is the number of entries above which a node is split.
 const maxEntries = 32
 
-// A node is a part of the copy-on-write tree of pages. Only the Map of its generation may change
-// it. Nodes are not merged, because even one for each page would take little memory.
+// A node is a part of the copy-on-write tree of pages. Only the Map that owns it may change it.
+// Nodes are not merged, because even one for each page would take little memory.
 //
 // tidwall/btree cannot serve here. The halves of a node that it splits share one array, so an
 // unchanged half keeps the former pages of the other in memory, with thousands of large rows.
@@ -119,7 +119,7 @@ func (m *Map[K]) replace(bound string, with ...entry) {
 // shares n. The caller must remove the returned node if it is empty, and split it if it is too
 // large.
 func (m *Map[K]) replaceBelow(n *node, bound string, with []entry) *node {
-	if n.generation != m.generation { // a snapshot shares n
+	if !m.owns(n.generation) { // a snapshot shares n
 		m.release(n.generation, n.heapSize())
 		n = &node{m.generation, slices.Clone(n.entries), n.summary}
 	}

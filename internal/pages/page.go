@@ -28,7 +28,7 @@ const (
 	largeRowSize = int(unsafe.Sizeof(largeRow{}))
 )
 
-// A page holds consecutive rows. Only the Map of its generation may change it.
+// A page holds consecutive rows. Only the Map that owns it may change it.
 type page struct {
 	generation Generation
 	order      []ref // the rows, sorted by key

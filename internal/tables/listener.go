@@ -128,6 +128,10 @@ func (tx *Tx) isOutdated(spans []span) bool {
 	}
 	now, owned := tx.db.pin()
 	defer tx.db.unpin(now)
+
+	// tx may be suspended, and its pin would then end as soon as another reader leaves it.
+	tx.db.hold(tx.view)
+	defer tx.db.unpin(tx.view)
 	was := tx.view.pin.view.Load()
 	return owned != tx.Owned() || was == expiredView || tx.db.differ(was, now, spans)
 }
