@@ -168,7 +168,7 @@ func (p *page) lookup(key string) (i int, found bool) {
 // locate returns the same as search, and is faster if the key is likely to exist.
 func (p *page) locate(key string) (i int, found bool) {
 	if len(p.order) <= maxScannedTags {
-		if i, found = p.lookup(key); found {
+		if i, found := p.lookup(key); found {
 			return i, true
 		}
 	}

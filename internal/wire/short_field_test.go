@@ -123,7 +123,8 @@ func definedMessageSum(b []byte, depth int) (v valueSum, size int) {
 			f = fieldSum{number: number}
 		}
 		size += n
-		if n = addDefinedValue(&f, kind, b[size:], depth-1); n < 0 {
+		n = addDefinedValue(&f, kind, b[size:], depth-1)
+		if n < 0 {
 			return v, -1
 		}
 		size += n
