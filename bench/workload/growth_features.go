@@ -29,6 +29,7 @@ var growthFeatures = []growthFeature{
 	{"migrations", 2000, "rows", (*growthTrial).measureMigration},
 	{"moves", 10_000, "rows", (*growthTrial).measureMoves},
 	{"restarts", 10_000, "rows", (*growthTrial).measureRestart},
+	{"replays", 10, "subscribers", (*growthTrial).measureReplay},
 	{"commands", 5000, "rows", (*growthTrial).measureCommands},
 }
 

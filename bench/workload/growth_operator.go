@@ -55,6 +55,44 @@ func (t *growthTrial) measureRestart(ctx context.Context, rows int) error {
 	})
 }
 
+// measureReplay records the CPU time of a restart beside n subscribers, until each has received a
+// new event.
+func (t *growthTrial) measureReplay(ctx context.Context, n int) error {
+	event := &jobs.Batch{Queue: "topic", Count: 1}
+	s, err := t.startService(ctx, withJournal)
+	if err != nil {
+		return err
+	}
+
+	calls := t.scale(20_000)
+	err = inParallel(growthCallers, calls, func(_, i int) error {
+		return s.call(ctx, "Put", inOwnQueue(i%growthBatch))
+	})
+	if err := errors.Join(err, s.call(ctx, "Append", event)); err != nil {
+		return err
+	}
+	streams, err := t.openStreams(ctx, s, "Subscribe", n, func(int) *jobs.Job { return &jobs.Job{Queue: event.Queue} })
+	if err != nil {
+		return err
+	}
+
+	// The subscribers wait for their next event throughout the restart.
+	received := make(chan error, n)
+	for _, stream := range streams {
+		t.workers.Go(func() { received <- stream.RecvMsg(new(jobs.Job)) })
+	}
+	return t.measure(ctx, "Restart all replicas, per logged call", calls, func() error {
+		if err := s.restart(ctx); err != nil {
+			return err
+		}
+		err := s.call(ctx, "Append", event)
+		for i := 0; i < n && err == nil; i++ {
+			err = <-received
+		}
+		return err
+	})
+}
+
 func (t *growthTrial) measureMigration(ctx context.Context, rows int) error {
 	s, err := t.startFilled(ctx, "Fill", rows, withJournal)
 	if err != nil {
