@@ -71,11 +71,16 @@ func (f *Fleet) generate(ctx context.Context, l Load, d time.Duration) (control.
 		return r, v, err
 	}
 	v, err := f.Await(ctx, func(v View) error {
-		isApplying := f.System.Workload.Ordinary && !v.haveExecutedEqually()
-		return errors.Join(v.CheckFormed(), v.checkExecuted(f.Expect.Adds, f.System.Passive),
-			cli.ErrorIf(isApplying, "a backup has yet to apply some outcomes"))
+		return errors.Join(v.CheckFormed(), f.checkApplied(v))
 	})
 	return r, v, err
+}
+
+// checkApplied returns nil if every server has done its part of the calls so far.
+func (f *Fleet) checkApplied(v View) error {
+	isApplying := f.System.Workload.Ordinary && !v.haveExecutedEqually()
+	return errors.Join(v.checkExecuted(f.Expect.Adds, f.System.Passive),
+		cli.ErrorIf(isApplying, "a backup has yet to apply some outcomes"))
 }
 
 // Window holds the measurements of one burst of calls.
@@ -254,7 +259,7 @@ func (f *Fleet) YCSB(ctx context.Context, c control.Command) (control.YCSBReport
 	ctx, cancel := context.WithTimeoutCause(ctx, settleTimeout, errors.New("servers did not catch up"))
 	defer cancel()
 	_, err = f.Await(ctx, func(v View) error {
-		err := v.checkExecuted(f.Expect.Adds, false)
+		err := f.checkApplied(v)
 		// The count is not part of a table, so a replica that has fetched a checkpoint has lost it.
 		if err != nil && !f.System.Raft && v.events() != f.startEvents && v.haveExecutedEqually() {
 			f.Rejoined = true

@@ -100,10 +100,7 @@ type hashicorpKV struct {
 	*hashicorp
 	caughtUp atomic.Uint64 // the last term in which this node has completed a barrier
 
-	// Only Apply uses these fields.
-	logged        int     // bytes since the last snapshot
-	entries       int     // since the last snapshot
-	snapshotRatio float64 // of the log's weight to the state's size, at which the next one is due
+	schedule snapshotSchedule // only Apply uses it
 
 	recordsMu sync.RWMutex
 	records   map[string]*kv.Record
@@ -113,10 +110,10 @@ type hashicorpKV struct {
 func (n *hashicorp) startKV(
 	c *raft.Config, self control.Peer, log raft.LogStore, store raft.StableStore, snapshots raft.SnapshotStore,
 ) (_ consensusNode, err error) {
-	c.SnapshotThreshold = math.MaxUint64 // see snapshotIfDue
+	c.SnapshotThreshold = math.MaxUint64 // see snapshotSchedule
 	c.MaxAppendEntries = YCSBWorkers
 	node := &hashicorpKV{hashicorp: n, records: map[string]*kv.Record{},
-		snapshotRatio: 1 + float64(self.ID)/float64(n.nodes)} // so that the nodes take turns
+		schedule: newSnapshotSchedule(self, n.nodes)}
 	n.raft, err = raft.NewRaft(c, node, log, store, snapshots, n.transport)
 	return node, err
 }
@@ -169,24 +166,10 @@ func (n *hashicorpKV) Apply(l *raft.Log) any {
 		n.records[r.GetKey()] = r
 	}
 	n.countWrite()
-	n.snapshotIfDue(len(l.Data))
-	return nil
-}
-
-// snapshotIfDue takes a snapshot when the log weighs twice as much as the state, and has at least
-// 32 MiB. Understudy weighs its log in the same way to decide on a checkpoint.
-func (n *hashicorpKV) snapshotIfDue(entrySize int) {
-	const entryWeight = 2 << 10 // bytes, as in replica/internal/wal
-	n.logged += entrySize
-	n.entries++
-
-	weight := float64(n.logged + n.entries*entryWeight)
-	if n.logged >= 32<<20 && weight >= n.snapshotRatio*float64(len(n.records)*RecordSize) {
-		n.logged = 0
-		n.entries = 0
-		n.snapshotRatio = 2
+	if n.schedule.add(len(l.Data), len(n.records)*RecordSize) {
 		go n.raft.Snapshot() // waits for this goroutine, and logs a failure
 	}
+	return nil
 }
 
 // Snapshot implements raft.FSM.

@@ -17,6 +17,7 @@ import (
 	"github.com/understudy-rpc/understudy/bench/counter"
 	"github.com/understudy-rpc/understudy/bench/kv"
 	"github.com/understudy-rpc/understudy/bench/meter"
+	"github.com/understudy-rpc/understudy/bench/shop"
 )
 
 // The Raft systems replicate the same adder as Understudy. Clients call the leader over plain gRPC.
@@ -64,6 +65,9 @@ func raftSystem(name string, starter nodeStarter, opts ...grpc.ServerOption) Sys
 			counter.RegisterStreamsServer(s.server, s)
 			if app.KV {
 				kv.RegisterKVServer(s.server, raftKV{server: s})
+			}
+			if app.Shop {
+				shop.RegisterShopServer(s.server, raftShop{server: s})
 			}
 			return s, nil
 		},

@@ -109,6 +109,9 @@ func newHashicorp(cfg serverConfig, app *adder, m *meter.Meter, onDisk bool) (st
 		if app.KV {
 			return n.startKV(c, self, entries, store, snapshots)
 		}
+		if app.Shop {
+			return n.startShop(c, self, entries, store, snapshots)
+		}
 		c.SnapshotThreshold = snapshotEntries
 		c.SnapshotInterval = time.Second
 		n.raft, err = raft.NewRaft(c, hashicorpFSM{app}, entries, store, snapshots, n.transport)

@@ -1,0 +1,123 @@
+package client
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"sync/atomic"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/understudy-rpc/understudy/bench/control"
+	"github.com/understudy-rpc/understudy/bench/meter"
+	"github.com/understudy-rpc/understudy/bench/shop"
+	"github.com/understudy-rpc/understudy/bench/system"
+	"github.com/understudy-rpc/understudy/internal/testutil/process"
+)
+
+// customersPerLoad is how many customers one call of Load creates.
+const customersPerLoad = 20
+
+// ordersClient places orders, and subscribes to their events. Only one window may run at a time.
+type ordersClient struct {
+	shop      shop.ShopClient
+	deadline  time.Duration
+	customers uint64
+	placed    uint64
+	events    shop.Shop_WatchClient
+}
+
+// ordersClientMain is Main for the systems with the Shop service. Of a YCSBLoad, it uses the
+// records to fill and the limit of a window.
+func ordersClientMain(s system.System, cfg clientConfig, in io.Reader, out io.Writer) error {
+	m := meter.New(cfg.delay)
+	conn, err := s.Dial(cfg.target, m)
+	if err != nil {
+		return err
+	}
+	defer conn.Close()
+
+	c := &ordersClient{shop: shop.NewShopClient(conn), deadline: cfg.deadline}
+	handle := func(ctx context.Context, cmd control.Command) (_ control.Event, err error) {
+		var r control.YCSBReport
+		began := time.Now()
+		switch cmd.Do {
+		case control.DoFill:
+			r.Writes, err = c.fill(ctx, cmd.YCSB.Records)
+		case control.DoLoad:
+			r.Writes, err = cmd.YCSB.Limit, c.place(ctx, cmd.Callers, uint64(cmd.YCSB.Limit))
+		default:
+			err = process.Unknown(cmd)
+		}
+		r.Calls = r.Writes
+		r.Elapsed = time.Since(began)
+		return control.Event{YCSB: &r}, err
+	}
+	return control.Serve(context.Background(), in, out, m, handle)
+}
+
+// callEach makes the calls from 0 to n, with the given number of callers. A failure ends them all.
+func (c *ordersClient) callEach(
+	ctx context.Context, callers int, n uint64, call func(ctx context.Context, i uint64) error,
+) error {
+	var started atomic.Uint64
+	all, ctx := errgroup.WithContext(ctx)
+	for range callers {
+		all.Go(func() (err error) {
+			for i := started.Add(1); i <= n && err == nil; i = started.Add(1) {
+				ctx, cancel := context.WithTimeout(ctx, c.deadline)
+				err = call(ctx, i-1)
+				cancel()
+			}
+			return err
+		})
+	}
+	return all.Wait()
+}
+
+// fill creates the rows and subscribes, and returns the number of writing calls.
+func (c *ordersClient) fill(ctx context.Context, rows int) (calls int, err error) {
+	calls = rows / shop.RowsPerCustomer / customersPerLoad
+	c.customers = uint64(calls * customersPerLoad)
+	err = c.callEach(ctx, fillWorkers, uint64(calls), func(ctx context.Context, i uint64) error {
+		_, err := c.shop.Load(ctx, &shop.LoadRequest{From: i * customersPerLoad, To: (i + 1) * customersPerLoad})
+		return err
+	})
+	if err != nil {
+		return 0, err
+	}
+
+	c.events, err = c.shop.Watch(context.WithoutCancel(ctx), new(shop.WatchRequest))
+	return calls, err
+}
+
+// place places n further orders, and returns once it has received their events in order.
+func (c *ordersClient) place(ctx context.Context, callers int, n uint64) error {
+	before := c.placed
+	c.placed += n
+	received := make(chan error, 1)
+	go func() { received <- c.receive(before+1, before+n) }()
+
+	err := c.callEach(ctx, callers, n, func(ctx context.Context, i uint64) error {
+		_, err := c.shop.Place(ctx, shop.NthRequest(before+i, c.customers))
+		return err
+	})
+	if err != nil {
+		return err
+	}
+	return <-received
+}
+
+func (c *ordersClient) receive(first, last uint64) error {
+	for want := first; want <= last; want++ {
+		e, err := c.events.Recv()
+		if err != nil {
+			return err
+		}
+		if e.GetNumber() != want {
+			return fmt.Errorf("received event %d, want %d", e.GetNumber(), want)
+		}
+	}
+	return nil
+}
