@@ -70,6 +70,9 @@ var kinds = []kind{
 	{name: hastenedTask, begin: startsOrder},
 	{name: "unfinished call, slow", method: "Step"},
 	{name: "unfinished primary-only call, slow", method: "StepAtPrimary"},
+	{name: "unfinished call that has posted", method: "PostAndWait", onlyPosts: true},
+	{name: "unfinished call that pays under a reference, slow", method: "StepWithReference"},
+	{name: "timer that pays under a reference", begin: sets(referenceTimer)},
 	{name: "end of a stream", method: "Watch"},
 }
 

@@ -34,6 +34,8 @@ var (
 	stepTimer   = understudy.NewTimer("step")
 	postTimer   = understudy.NewTimer("post")
 	nestedTimer = understudy.NewTimer("nested")
+
+	referenceTimer = understudy.NewTimer("reference")
 )
 
 const methods = "/losses.Service/"
@@ -45,6 +47,8 @@ var serviceDesc = testservice.Describe("losses.Service",
 	testservice.Unary("Step", (*service).serveStep).Key("value"),
 	testservice.Unary("StepAtPrimary", (*service).serveStepAtPrimary).Key("value"),
 	testservice.Unary("StepOneWay", (*service).serveStep).OneWay().Key("value"),
+	testservice.Unary("StepWithReference", (*service).serveStepWithReference).Key("value"),
+	testservice.Unary("PostAndWait", (*service).postAndWait).Key("value"),
 	testservice.Unary("Add", (*service).add).Key("value"),
 	testservice.Unary("Post", (*service).add).OneWay().Key("value"),
 	testservice.Unary("Get", (*service).get).ReadOnly().Key("value"),
@@ -119,13 +123,15 @@ func (w *world) release(p *understudytest.Process) understudytest.Release {
 	options := []replica.Option{replica.WithPrincipal(replica.Anonymous),
 		replica.WithPrimaryOnly(methods + "StepAtPrimary")}
 	if w.isOrdinary {
-		options = append(options, replica.WithOrdinaryHandlers(), replica.WithDeterministic("nested"))
+		options = append(options, replica.WithOrdinaryHandlers(),
+			replica.WithDeterministic("nested", "reference", methods+"PostAndWait", methods+"StepWithReference"))
 	}
 	return understudytest.Release{
 		Register: func(r grpc.ServiceRegistrar) { r.RegisterService(&serviceDesc, s) },
 		Options:  options,
 		Tables: []understudy.Declaration{counts, payment.Handle(w.pay, nil), order.Handle(w.placeOrder, done),
-			stepTimer.Handle(step), postTimer.Handle(post), nestedTimer.Handle(nested)},
+			stepTimer.Handle(step), postTimer.Handle(post), nestedTimer.Handle(nested),
+			referenceTimer.Handle(s.stepWithReference)},
 	}
 }
 
@@ -148,6 +154,35 @@ func (s *service) step(ctx context.Context, kind string, isAtPrimary bool) error
 		payment.Start(ctx, understudy.Key(kind, understudy.Rand(ctx).Uint64()), wrapperspb.String(kind))
 	}
 	return s.post(ctx, kind)
+}
+
+// stepWithReference is like step, but a side effect chooses the key of the payment.
+func (s *service) stepWithReference(ctx context.Context, key understudy.Path) error {
+	kind := wrapperspb.String(string(key))
+	if _, err := s.add(ctx, kind); err != nil {
+		return err
+	}
+	reference, err := understudy.SideEffect(ctx, "reference", func(context.Context) ([]byte, error) {
+		return []byte(crand.Text()), nil
+	})
+	if err != nil {
+		return err
+	}
+	payment.Start(ctx, understudy.Key(key, reference), kind)
+	return s.post(ctx, kind.Value)
+}
+
+func (s *service) serveStepWithReference(ctx context.Context, kind *text) (*empty, error) {
+	return new(empty), s.stepWithReference(ctx, understudy.Path(kind.Value))
+}
+
+// postAndWait has made its call when the loss strikes, but has not committed it.
+func (s *service) postAndWait(ctx context.Context, kind *text) (*empty, error) {
+	if err := call(ctx, s.ledger, "Post", kind.Value); err != nil {
+		return nil, err
+	}
+	_, err := understudy.SideEffect(ctx, "wait", s.awaitResumed)
+	return new(empty), err
 }
 
 // post sends a one-way call to the ledger, and one to the own service.

@@ -10,6 +10,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/format"
 	"github.com/understudy-rpc/understudy/internal/numbering"
 	"github.com/understudy-rpc/understudy/internal/tables"
+	"github.com/understudy-rpc/understudy/internal/turn"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -165,6 +166,38 @@ func (m *Machine) markTimer(row tables.Row, loss Loss) []byte {
 // was open at a loss.
 func (m *Machine) wasUnfinished(k orderstate.OrderNum) bool {
 	return k != 0 && uint64(k) <= m.Discarded().GetUnfinishedUpTo()
+}
+
+// continuesAfterLoss reports whether the turn began before a loss, and its current step follows it.
+// A backup that is catching up may know of a loss while it still runs an earlier step, so
+// wasUnfinished alone could differ between replicas.
+func (t *Turn) continuesAfterLoss() bool {
+	return t.m.wasUnfinished(t.entry.OrderNum) && !t.m.wasUnfinished(t.step.orderNum)
+}
+
+// noteOutsideResult records that the handler has received the result of a side effect or a call. A
+// lost run may have received another, and so have given its tasks other keys.
+func (t *Turn) noteOutsideResult(env *turn.Turn) {
+	if env.Protocol >= format.PendingWorkProtocol {
+		env.MayInventKeys = true
+		env.MaybeFired = env.MaybeFired || t.continuesAfterLoss()
+	}
+}
+
+// holdBackEarlierCalls applies a forced recovery to the one-way calls that the turn had made before
+// it. They were in no committed row then, so MarkPendingWork has missed them. A restore marks its
+// rows only after the turns have ended.
+func (t *Turn) holdBackEarlierCalls() {
+	hasCalls := t.effects != nil && t.env.Tx != nil && t.reply.Status == nil
+	if !hasCalls || !t.continuesAfterLoss() || t.m.discarded.isRestore.Load() {
+		return
+	}
+	for _, row := range t.effects.posted {
+		if !nested.DecodeCall(row.Value).GetDead() {
+			row.Value = t.m.holdBack(wire.HoldAllCalls, row.Value)
+			t.env.Tx.PutRow(row)
+		}
+	}
 }
 
 // UnfinishedStreams returns the running streams that were open at a loss. The primary must abort
