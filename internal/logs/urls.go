@@ -11,6 +11,10 @@ var (
 	// URL may be malformed or relative, so only the quotes delimit it.
 	quotedURL = regexp.MustCompile(`\b(Get|Head|Post|Put|Patch|Delete|Options|parse) "((?:[^"\\]|\\.)*)"`)
 
+	// otherQuotedURL matches the start of a url.Error with any other method, or of one that has been
+	// quoted again. The colon after the URL tells it from a quoted link.
+	otherQuotedURL = regexp.MustCompile(`\b([A-Z][a-z]+ \\*")(https?://[^\s"\\]*)(\\*": )`)
+
 	// bareURL matches a URL anywhere in a text, without the punctuation that follows it.
 	bareURL = regexp.MustCompile(`[a-zA-Z][a-zA-Z0-9+.-]*://[^\s"]*[^\s"\\':,;)]`)
 )
@@ -26,6 +30,10 @@ func ShortenURLs(text string) string {
 // ShortenRequestURLs is like ShortenURLs, but only for the URL that a url.Error quotes. It keeps a
 // link that the author of the text has meant for its reader.
 func ShortenRequestURLs(text string) string {
+	text = otherQuotedURL.ReplaceAllStringFunc(text, func(match string) string {
+		parts := otherQuotedURL.FindStringSubmatch(match)
+		return parts[1] + shortenURL(parts[2]) + parts[3]
+	})
 	return quotedURL.ReplaceAllStringFunc(text, func(match string) string {
 		operation, quoted, _ := strings.Cut(match, " ")
 		if !strings.ContainsAny(quoted, "/?") { // no URL, as in: parse "12x"

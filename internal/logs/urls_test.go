@@ -12,6 +12,8 @@ import (
 func TestShortenURLsKeepsTheHostAndTheCause(t *testing.T) {
 	t.Parallel()
 	for text, want := range map[string]string{
+		`Propfind "https://dav.example/token": EOF`:    `Propfind "https://dav.example/...": EOF`,
+		`"Post \"https://hooks.example/token\": EOF"`:  `"Post \"https://hooks.example/...\": EOF"`,
 		`Post "https://hooks.example/T0/token": EOF`:   `Post "https://hooks.example/...": EOF`,
 		`Get "http://[::1]:80?key=token": EOF`:         `Get "http://[::1]:80/...": EOF`,
 		`POST https://hooks.example/token: status 500`: `POST https://hooks.example/...: status 500`,
@@ -20,6 +22,9 @@ func TestShortenURLsKeepsTheHostAndTheCause(t *testing.T) {
 		`Get "https://hooks.example": EOF`:             `Get "https://hooks.example": EOF`,
 		`parse "12x": row ann/1 is invalid`:            `parse "12x": row ann/1 is invalid`,
 	} {
+		if got := ShortenRequestURLs(text); strings.Contains(text, `"http`) && got != want {
+			t.Errorf("ShortenRequestURLs(%q) = %q, want %q", text, got, want)
+		}
 		if got := ShortenURLs(text); got != want || ShortenURLs(got) != want {
 			t.Errorf("ShortenURLs(%q) = %q, and then %q; want %q", text, got, ShortenURLs(got), want)
 		}
