@@ -3,6 +3,7 @@ package ordinary
 import (
 	"context"
 	"crypto/rand"
+	"fmt"
 	"sync/atomic"
 	"testing"
 
@@ -69,6 +70,22 @@ func TestCallIDOfAnotherServiceIsAnIdempotencyKey(t *testing.T) {
 		g.must(conn.Invoke(ctx, write, req, new(text)))
 		if n := runs.Load(); n != 1 {
 			t.Errorf("the handler has run %d times", n)
+		}
+	})
+}
+
+// The handler can tell the users apart, but the library cannot.
+func TestUsersWithoutAPrincipalCannotShareAnIdempotencyKey(t *testing.T) {
+	forEach(t, routes, func(t *testing.T, dial route) {
+		interceptors := grpc.ChainUnaryInterceptor(authenticate(new(atomic.Int32)))
+		g := build{}.start(t, understudytest.ServerOptions(interceptors))
+		conn := dial(g)
+
+		req := request("ann", func(ctx context.Context) (string, error) { return ctx.Value(userKey{}).(string), nil })
+		for i := range everyMode {
+			ctx := metadata.AppendToOutgoingContext(t.Context(),
+				"authorization", fmt.Sprint("secret of user", i), "idempotency-key", "order-1")
+			g.wantCode(conn.Invoke(ctx, write, req, new(text)), codes.FailedPrecondition)
 		}
 	})
 }

@@ -57,6 +57,6 @@ func (s *Server) contextRemedy(m *executor.Method) string {
 	case s.app.Ordinary.IsEnabled:
 		return "let replica.WithOrdinaryHandlers cover it instead of naming it in replica.WithDeterministic"
 	default:
-		return "make it ordinary with replica.WithOrdinaryHandlers"
+		return "make it ordinary with replica.WithOrdinaryHandlers, or server.WithOrdinaryHandlers for server.Main"
 	}
 }
