@@ -7,7 +7,7 @@ import (
 
 // AllowMismatches is for a test that makes replicas differ on purpose. Without it, the test fails
 // if a backup has noticed that its replies or rows differ from the primary's, as they do when a
-// handler calls time.Now. [Cluster.Deploy] allows the mismatches that follow it.
+// deterministic handler calls time.Now. [Cluster.Deploy] allows the mismatches that follow it.
 func AllowMismatches() Option { return func(c *Cluster) { c.allowsMismatches = true } }
 
 // reportMismatch fails the test if the latest process of n has counted a mismatch. The group

@@ -74,7 +74,8 @@ func (in *incarnation) watchdog() {
 func (in *incarnation) logSlowHandlers(pollTurn func() (string, bool)) (worst slowHandler) {
 	if turns := in.machine.SlowTurns(); len(turns) > 0 {
 		in.log.Warn("slow handler is blocking its keys", "method", turns[0].Method,
-			"keys", keytext.ShowAll(turns[0].Keys), "in_side_effect", turns[0].Parked, "slow_handlers", len(turns))
+			"keys", keytext.ShowAll(turns[0].Keys), "in_side_effect", turns[0].Parked && !turns[0].IsOrdinary,
+			"slow_handlers", len(turns))
 		for _, t := range turns {
 			// A handler that waits for a side effect (Parked) blocks only its keys, or all keys if
 			// it has none. One that keeps running also prevents checkpoints and log compaction.

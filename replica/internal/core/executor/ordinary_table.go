@@ -84,7 +84,8 @@ func (rt *runTable) slow() (slow []SlowTurn) {
 	for _, r := range slices.SortedFunc(maps.Keys(rt.runs), byAge) {
 		marks := rt.runs[r]
 		if marks.isPolled {
-			slow = append(slow, SlowTurn{OrderNum: r.after, Method: *r.t.name, Keys: r.t.keys, Parked: true})
+			slow = append(slow,
+				SlowTurn{OrderNum: r.after, Method: *r.t.name, Keys: r.t.keys, Parked: true, IsOrdinary: true})
 		}
 		marks.isPolled = true
 		rt.runs[r] = marks
