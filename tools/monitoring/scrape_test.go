@@ -20,12 +20,14 @@ import (
 	"github.com/prometheus/prometheus/promql/parser"
 )
 
-// The greeter declares no migration or task, has no mirror, and does not use server.Main. Package
-// server tests the metrics of the last two.
+// The greeter declares no migration or task, has no archive or mirror, and does not use
+// server.Main. Package server tests the metrics of the last two.
 var absent = []string{
 	"understudy_server_refused_connections_total", "understudy_replica_tasks_lag_seconds",
 	"understudy_replica_migration_failing", "understudy_replica_mirror_target_timestamp_seconds",
 	"understudy_mirror_position_timestamp_seconds", "understudy_mirror_last_poll_timestamp_seconds",
+	"understudy_replica_archive_lag_seconds", "understudy_replica_archive_failing",
+	"understudy_replica_archive_gaps_total", "understudy_replica_archive_failed_audits_total",
 }
 
 // Every alert and dashboard query must parse, and must select series that the greeter demo exports
