@@ -23,20 +23,17 @@ func (in *incarnation) writeProbeLoop() {
 		return
 	}
 
-	var due time.Duration
-	for in.pause(writeProbeRetry) == nil {
-		if in.n.clock() < due || !in.m.ShouldProbeStore() {
-			continue
-		}
-
+	for delay := writeProbeRetry; in.pause(delay) == nil; {
 		ctx, cancel := context.WithTimeout(in.ctx, writeProbeRetry)
 		ok, refusal := store.ProbeWrite(ctx)
 		cancel()
 		if ok {
 			in.m.RecordStoreRefusal(refusal)
 		}
+
+		delay = writeProbeRetry
 		if ok && refusal == nil {
-			due = in.n.clock() + writeProbeInterval
+			delay = writeProbeInterval
 		}
 	}
 }

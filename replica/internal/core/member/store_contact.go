@@ -37,14 +37,6 @@ func (m *State) StoreCheckDue() bool {
 	return m.primary() == nil && m.contact.IsReadDue(m.Clock())
 }
 
-// ShouldProbeStore reports whether this replica must check that the store accepts writes. A backup
-// leaves that to a primary that serves, unless it has to learn that a refusal has ended.
-func (m *State) ShouldProbeStore() bool {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	return m.primary() != nil || !m.isServing() || m.refusal != nil
-}
-
 // RecordStoreRefusal records why the store refuses writes, or nil if it accepts them.
 func (m *State) RecordStoreRefusal(err error) {
 	m.mu.Lock()
