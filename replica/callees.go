@@ -2,6 +2,7 @@ package replica
 
 import (
 	"fmt"
+	"path"
 
 	"google.golang.org/grpc"
 
@@ -40,7 +41,19 @@ func WithCallees(conns ...*grpc.ClientConn) Option {
 			}
 			callee, err := nested.CalleeOf(conn)
 			c.check("WithCallees", err == nil, fmt.Sprint(err))
+			if err == nil {
+				c.checkCalleeName(callee.Name())
+			}
 			c.Callees = append(c.Callees, callee)
 		}
+	}
+}
+
+// checkCalleeName refuses a name that differs from an earlier one only in the prefix of its store.
+// The outbox ignores the prefix, because a restore may change it.
+func (c *config) checkCalleeName(name string) {
+	for _, other := range c.Callees {
+		isAmbiguous := other != nil && other.Name() != name && path.Base(other.Name()) == path.Base(name)
+		c.check("WithCallees", !isAmbiguous, fmt.Sprintf("two called groups are named %q; rename one", path.Base(name)))
 	}
 }

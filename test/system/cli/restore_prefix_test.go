@@ -8,6 +8,7 @@ import (
 	"net"
 	"path/filepath"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -178,4 +179,18 @@ func TestRestoreUnderAnotherPrefixDeliversTheOutbox(t *testing.T) {
 	wantOutput(t, exitOK, ``, "shards", "move", "test", "test.two", "--key", "cy")
 	wantOutput(t, exitOK, `test.two .*cy / `, "dead-letters", "retry", "test", "--all")
 	ledger.await(t, "ann/3", "ann/1", "ann/2", "cy/1")
+}
+
+func TestCalleesThatDifferOnlyInTheirPrefixAreRefused(t *testing.T) {
+	env := newTestEnv(t)
+	var callees []*grpc.ClientConn
+	for _, env.query = range []string{"?prefix=/eu/", "?prefix=/us/"} {
+		callees = append(callees, env.dialMail("ledger"))
+	}
+
+	_, err := replica.New(t.Context(), "etcd://"+env.etcd.Addr+"/test", replica.Tables(),
+		replica.WithCallees(callees...))
+	if err == nil || !strings.Contains(err.Error(), `two called groups are named "ledger"`) {
+		t.Errorf("New has returned %v", err)
+	}
 }
