@@ -312,6 +312,12 @@ func (m *taskModel) check() {
 		if timer.root.isRetry {
 			want.Retrying++
 		}
+		if timer.state == sleeping && timer.root.isRetry {
+			due := time.UnixMicro(newItem(timer.Row, tables.DecodeTimer(timer.Value)).DueUs).UTC()
+			if want.NextRetryAt.IsZero() || due.Before(want.NextRetryAt) {
+				want.NextRetryAt = due
+			}
+		}
 		if timer.state == waiting {
 			want.Waiting++
 		}
