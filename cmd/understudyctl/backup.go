@@ -155,8 +155,8 @@ func deleteRun(out io.Writer, dir, run string, entries []os.DirEntry) error {
 }
 
 // deleteOldBackups deletes the service's backups in dir, except for latest and the newest keep
-// others. latest is exempt because the clock may have been set back. A backup stays unless latest
-// has all its groups: otherwise a group that was lost and created empty would expire its own data.
+// earlier ones. A backup stays unless latest has all its groups: otherwise a group that was lost
+// and created empty would expire its own data.
 func deleteOldBackups(out io.Writer, dir, service, latest string, keep uint) error {
 	entries, err := os.ReadDir(dir) // sorted by name
 	var older []string

@@ -40,8 +40,8 @@ func TestPendingTaskShowsItsErrorAsText(t *testing.T) {
 	var table strings.Builder
 	letters.table(&table)
 
-	want := regexp.MustCompile(`^GROUP.*\n.*ada / 1 +- .* running, .*\n` +
-		`.*ada / 2 +Unknown .* attempt 3, error "503\\n\\x1b\[2Jbank", .*\n$`)
+	want := regexp.MustCompile(`^GROUP.*\n.*"ada / 1" +- .* running, .*\n` +
+		`.*"ada / 2" +Unknown .* attempt 3, error "503\\n\\x1b\[2Jbank", .*\n$`)
 	if !want.MatchString(table.String()) {
 		t.Errorf("got the table:\n%s", &table)
 	}

@@ -59,9 +59,7 @@ func (s *groupStatus) assess() {
 	for i, r := range s.Replicas {
 		problem := r.problem(s.Available)
 		if st := s.newest(); st != nil && st.Role == replica.RolePrimary && r.isAwaited() {
-			problem = fmt.Sprintf("%s does not respond; if it has failed, calls may wait for about %v until the "+
-				"primary evicts it, and otherwise check the way to its peer port (%s)",
-				r.Name, st.FailureTimeout, r.StatusError)
+			problem = describeAwaited(r, st)
 		}
 		s.Replicas[i].Ready = problem == ""
 		if problem != "" {
@@ -81,6 +79,16 @@ func (s *groupStatus) assess() {
 	if s.Health != unknown && !s.Development && !slices.ContainsFunc(s.Replicas, canTakeOver) {
 		s.addProblem("no backup is ready to take over")
 	}
+}
+
+// describeAwaited explains the effect of a silent member on the calls of a primary.
+func describeAwaited(r replicaStatus, primary *replica.Status) string {
+	wait := fmt.Sprintf("for about %v, until the primary evicts it", primary.FailureTimeout)
+	if primary.StoreOutage != "" {
+		wait = "until the store is repaired"
+	}
+	return fmt.Sprintf("%s does not respond; if it has failed, calls may wait %s; otherwise check the way to its "+
+		"peer port (%s)", r.Name, wait, r.StatusError)
 }
 
 func describeSlow(m replica.SlowMember, primary string) string {

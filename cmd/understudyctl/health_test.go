@@ -58,7 +58,7 @@ func TestHealth(t *testing.T) {
 			`degraded.*b is joining.*3.0 MiB.* 7 entries`},
 		{[]st{{Restart: &replica.RestartStatus{Phase: replica.RestartReplaying, Elapsed: 6e9, Entries: 9,
 			Replayed: 4}}}, `a has been restarting for 6s: replaying, 4 of 9 entries`},
-		{[]st{{BlockedKeys: []replica.BlockedKey{{Key: "\x1b", Waiters: 2}}}, {}}, `healthy.*key "\\x1b"; 2 calls`},
+		{[]st{{BlockedKeys: []replica.BlockedKey{{Key: "\x1b", Waiters: 2}}}, {}}, `healthy.*key '"\\x1b"'; 2 calls`},
 	} {
 		s := groupStatus{Primary: "a", HasPrimary: true}
 		for i, r := range tt.replicas {

@@ -2,10 +2,10 @@ package main
 
 import (
 	"context"
-	"slices"
+	"regexp"
+	"strings"
 
 	"github.com/understudy-rpc/understudy/internal/keytext"
-	"github.com/understudy-rpc/understudy/internal/tables"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
@@ -13,15 +13,24 @@ const keyHelp = `
 Pass a key as the status and the log show it: 'BTC/USD / #7' has a name and an integer. A key without
 " / " and without quotes is a stored path, such as 'mail/#7'.`
 
-// argumentKeys returns the keys that an argument stands for. A command uses the second only if the
-// first selects nothing. That is the whole text as one name, because a shell removes the quotes of
-// "BTC/USD".
-func argumentKeys(text string) []string {
-	keys := []string{keytext.Parse(text)}
-	if name := tables.Key(text); tables.CheckKey(name) == nil {
-		keys = append(keys, name)
+var plainWord = regexp.MustCompile(`^[\w.,:@%+=/-]+$`)
+
+// keyWord returns a stored key as one word of a shell, for a column of a table. Without the quotes,
+// a script that splits the line at spaces would pass only the first name, and select all its rows.
+func keyWord(key string) string {
+	shown := keytext.Show(key)
+	if plainWord.MatchString(shown) {
+		return shown
 	}
-	return slices.Compact(keys)
+	return quoteForShell(shown)
+}
+
+// quoteForShell returns printable text in quotes that a POSIX shell removes.
+func quoteForShell(text string) string {
+	if !strings.ContainsAny(text, "\"$\\`!") {
+		return `"` + text + `"`
+	}
+	return "'" + strings.ReplaceAll(text, "'", `'\''`) + "'"
 }
 
 // asRowKey returns the key of an event if the table has events there, and otherwise key itself.

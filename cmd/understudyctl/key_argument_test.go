@@ -8,6 +8,7 @@ import (
 	"math/rand/v2"
 	"net"
 	"net/url"
+	"os/exec"
 	"slices"
 	"strings"
 	"testing"
@@ -19,6 +20,7 @@ import (
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/interceptor"
+	"github.com/understudy-rpc/understudy/internal/keytext"
 	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -152,9 +154,24 @@ func TestEveryCommandAndThePageFindARowByItsShownKey(t *testing.T) {
 				continue
 			}
 			listed := run([]string{"dead-letters", "list", "shop"}, "--pending", "--key="+r.Key)
-			if !strings.Contains(listed, "  "+r.Key+"  ") {
+			if !strings.Contains(listed, "  "+keyWord(string(r.key))+"  ") {
 				t.Errorf("dead-letters does not find %s:\n%s", r.Key, listed)
 			}
 		}
+	}
+}
+
+func TestShellTurnsAKeyWordIntoTheShownKey(t *testing.T) {
+	t.Parallel()
+	script := "printf '%s\\n'"
+	var want string
+	for _, key := range append(randomKeys(0), understudy.Key("$HOME", "`a`", "it's", "!")) {
+		script += " " + keyWord(string(key))
+		want += keytext.Show(string(key)) + "\n"
+	}
+
+	got, err := exec.CommandContext(t.Context(), "sh", "-c", script).Output()
+	if string(got) != want || err != nil {
+		t.Errorf("the shell has printed\n%s%v\nwant\n%s", got, err, want)
 	}
 }

@@ -50,6 +50,7 @@ has read.
 				return usageError{errors.New("--since is later than --until")}
 			}
 
+			l.filter.key = keytext.Parse(l.filter.key)
 			l.out = cmd.OutOrStdout()
 			l.errOut = cmd.ErrOrStderr()
 			return l.archive.withReader(cmd, args[1], func(ctx context.Context, r *archive.Reader) error {
@@ -90,11 +91,7 @@ const (
 )
 
 func (f logFilter) match(e *logEntry) logMatch {
-	overlaps := func(key string) bool {
-		return slices.ContainsFunc(argumentKeys(f.key), func(wanted string) bool {
-			return slot.Covers(key, wanted) || slot.Covers(wanted, key)
-		})
-	}
+	overlaps := func(key string) bool { return slot.Covers(key, f.key) || slot.Covers(f.key, key) }
 	isFiltered := f.method != "" || f.key != "" || f.principal != ""
 	switch {
 	case e.isInternal && !f.all:
@@ -318,6 +315,10 @@ func (e *logEntry) cells() []string {
 		request += fmt.Sprintf("  %q", e.Metadata)
 	}
 
-	keys := strings.Join(keytext.ShowAll(e.keys), ",")
+	var words []string
+	for _, key := range e.keys {
+		words = append(words, keyWord(key))
+	}
+	keys := strings.Join(words, ",")
 	return []string{fmt.Sprint(e.Entry), e.Time, name, cmp.Or(keys, "-"), cmp.Or(e.Principal, "-"), request}
 }

@@ -96,7 +96,7 @@ func newGet(flags *globalFlags) *cobra.Command {
 		case err != nil:
 			return err
 		case !found:
-			return fmt.Errorf("table %q has no row %q", args[0], keytext.Show(keytext.Parse(args[1])))
+			return fmt.Errorf("table %q has no row %s", args[0], quoteForShell(keytext.Show(keytext.Parse(args[1]))))
 		}
 		return printJSON(cmd.OutOrStdout(), r)
 	})
@@ -104,9 +104,9 @@ func newGet(flags *globalFlags) *cobra.Command {
 
 // getRow returns the row that a key argument names.
 func getRow(ctx context.Context, s source, table, text string) (r row, found bool, err error) {
-	keys := argumentKeys(text)
+	keys := []string{keytext.Parse(text)}
 	if _, event, ok := keytext.AsEvent(keys[0]); ok {
-		keys = slices.Insert(keys, 1, event)
+		keys = append(keys, event)
 	}
 
 	for _, key := range keys {
@@ -146,36 +146,19 @@ and moving slots. --timeout applies to each page. For one consistent state, scan
 			return err
 		}
 
+		key := strings.TrimSuffix(keytext.Parse(strings.Join(args[1:], "")), "/")
+		req := &pb.InspectRequest{Table: args[0], Key: []byte(key), After: []byte(start)}
 		var last []byte
-		var more bool
-		for _, key := range scannedKeys(strings.Join(args[1:], ""), start) {
-			req := &pb.InspectRequest{Table: args[0], Key: []byte(key), After: []byte(start)}
-			more, err = scanRows(cmd.Context(), s, req, limit, func(r row) error {
-				last = r.key
-				return printJSON(cmd.OutOrStdout(), r)
-			})
-			if last != nil || err != nil {
-				break
-			}
-		}
+		more, err := scanRows(cmd.Context(), s, req, limit, func(r row) error {
+			last = r.key
+			return printJSON(cmd.OutOrStdout(), r)
+		})
 		if more {
-			fmt.Fprintf(cmd.ErrOrStderr(), "more rows follow; pass --after %q, or --limit 0\n",
-				keytext.Exact(string(last)))
+			fmt.Fprintf(cmd.ErrOrStderr(), "more rows follow; pass --after %s, or --limit 0\n",
+				quoteForShell(keytext.Exact(string(last))))
 		}
 		return err
 	})
-}
-
-// scannedKeys is like argumentKeys for scan, which continues after the key start unless it is
-// empty.
-func scannedKeys(text, start string) []string {
-	keys := argumentKeys(text)
-	keys[0] = strings.TrimSuffix(keys[0], "/")
-	if start == "" {
-		return keys
-	}
-	i := slices.IndexFunc(keys, func(key string) bool { return tables.CheckBound(key, start) == nil })
-	return keys[max(i, 0):][:1]
 }
 
 func printJSON(w io.Writer, v any) error {

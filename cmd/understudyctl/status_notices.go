@@ -41,8 +41,8 @@ if a journal refuses a new release, start the old one, and stop one replica at a
 if none of them comes back, pass the newest journal (see inspect) or snapshot to snapshot restore;
 only if neither is left, discard the data with understudyctl replace-group`
 
-const downWithoutJournalsAdvice = `the group is down, and has no journals: if a replica still runs, let it reach etcd;
-otherwise start the replicas, and pass the newest snapshot to understudyctl snapshot restore;
+const downWithoutJournalsAdvice = `the group is down, and not all its replicas had journals;
+if one still runs, let it reach etcd; otherwise pass the newest snapshot or journal to snapshot restore;
 only if there is none, discard the data with understudyctl replace-group`
 
 // taskKeysWarning is the threshold of the alert UnderstudyTaskKeysNearLimit, in percent.
@@ -196,6 +196,10 @@ func (s *groupStatus) replicaNotices(r replicaStatus) (n notices) {
 	if s.Development { // it is meant to lose its state
 		riskSeverity = severityNote
 	}
+	figureSeverity := severityNote
+	if r.Name == s.Primary { // the page's cards have only the primary's figures
+		figureSeverity = severityFigure
+	}
 	for _, risk := range st.Risks {
 		n.add(riskSeverity, "%s", risk)
 	}
@@ -209,7 +213,7 @@ func (s *groupStatus) replicaNotices(r replicaStatus) (n notices) {
 			r.Name, t.Phase, float64(t.CheckpointBytes)/(1<<20), t.Backlog)
 	}
 	if l := st.LiveReads; l.Open > 0 {
-		n.add(severityFigure, "%s serves %d live reads, of which %d wait for a processor", r.Name, l.Open, l.Queued)
+		n.add(figureSeverity, "%s serves %d live reads, of which %d wait for a processor", r.Name, l.Open, l.Queued)
 	}
 	for _, b := range st.Backups {
 		if b.DelaysCalls {
@@ -228,7 +232,7 @@ func (s *groupStatus) replicaNotices(r replicaStatus) (n notices) {
 		n.add(severityNote, "%s is %s", r.Name, st.Ineligible)
 	}
 	for _, k := range st.BlockedKeys {
-		n.add(severityFigure, "%s: %s holds %s; %d calls have waited up to %v",
+		n.add(figureSeverity, "%s: %s holds %s; %d calls have waited up to %v",
 			r.Name, k.Holder, describeKey(k.Key), k.Waiters, k.Waited.Round(time.Millisecond))
 	}
 	if p := st.LastWarning; !p.At.IsZero() {
@@ -242,12 +246,7 @@ func describeKey(key string) string {
 	if key == "" {
 		return "all keys"
 	}
-
-	shown := keytext.Show(key)
-	if strings.Contains(shown, `"`) { // it has quoted names, which a second quoting would obscure
-		return fmt.Sprintf("key %.80s", shown)
-	}
-	return fmt.Sprintf(`key "%.80s"`, shown)
+	return "key " + quoteForShell(fmt.Sprintf("%.80s", keytext.Show(key)))
 }
 
 func searchLogAdvice(st *replica.Status) string {

@@ -1,5 +1,6 @@
-// Package keytext converts between stored keys and the text that an operator reads and types. Every
-// log line, notice and table shows a key with Show, and every command reads one with Parse.
+// Package keytext converts between stored keys and the text that an operator reads and types. Logs,
+// notices and tables show a key with Show, and commands read one with Parse. The errors that a
+// caller receives have the stored form.
 package keytext
 
 import (

@@ -60,7 +60,7 @@ test('dead letters, until they are discarded by the key that the command shows',
   const page = await open(t, `${pageURL}#letters`);
   await client('letters', 'call', 'Remind', 'BTC/USD');
   await see(page, '.notice', '1 timers and 0 one-way calls have failed');
-  assert.match(await ctl('dead-letters', 'list', 'letters'), / "BTC\/USD" /);
+  assert.match(await ctl('dead-letters', 'list', 'letters'), / '"BTC\/USD"' /);
   await ctl('dead-letters', 'discard', 'letters', '--key', '"BTC/USD"');
   await page.locator('.notice', { hasText: 'have failed;' }).waitFor({ state: 'detached' });
 });
@@ -110,7 +110,7 @@ test('a development group, and one without journals, that is down', async (t) =>
   page.setDefaultTimeout(60_000); // the registrations must expire
   await see(page, '.notice', 'the group is down; start its replicas again');
   await page.goto(`${pageURL}#memory`);
-  await see(page, '.notice', 'the group is down, and has no journals');
+  await see(page, '.notice', 'not all its replicas had journals');
 });
 
 test('a rate below one call a second', async (t) => {

@@ -163,7 +163,7 @@ func TestOperatorDiscardsATaskThatKillsItsProcess(t *testing.T) {
 	// As the runbook says, the operator looks for the task whose attempts keep rising.
 	find, discard := crashLoopCommands(t)
 	operator.await("understudyctl status bank", `task payout is failing.* run understudyctl dead-letters`)
-	suspect := regexp.MustCompile(`(?m)^bank +\S+ +(\S+) .* attempt ([2-9]), .* request "fatal"$`)
+	suspect := regexp.MustCompile(`(?m)^bank +\S+ +("[^"]+") .* attempt ([2-9]), .* request "fatal"$`)
 	var key string
 	err = process.Poll(t.Context(), time.Minute, func() error {
 		out, _ := operator.shell(find) // it fails during a failover
@@ -178,7 +178,7 @@ func TestOperatorDiscardsATaskThatKillsItsProcess(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	operator.await(strings.Replace(discard, "alice/42", key, 1), `request "fatal"|no pending tasks`)
+	operator.await(strings.Replace(discard, `"alice / #42"`, key, 1), `request "fatal"|no pending tasks`)
 	operator.await("understudyctl status bank", allReady)
 	const onlyTheRefused = `^GROUP.*\n.*request "refused"\n$`
 	operator.await("understudyctl dead-letters list bank --pending", onlyTheRefused)

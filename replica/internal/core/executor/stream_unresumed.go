@@ -8,6 +8,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/understudy-rpc/understudy/internal/keytext"
 	"github.com/understudy-rpc/understudy/orderstate"
 	"github.com/understudy-rpc/understudy/replica/internal/rules/verify"
 )
@@ -53,7 +54,7 @@ type ResumeFailure struct {
 func (f ResumeFailure) String() string {
 	key := ""
 	if f.key != "" {
-		key = fmt.Sprintf(" (key %q)", f.key)
+		key = fmt.Sprintf(" (key %q)", keytext.Show(f.key))
 	}
 	return fmt.Sprintf("stream %d%s of %s cannot resume: %v", f.openedAt, key, f.Method, f.cause)
 }
