@@ -35,7 +35,7 @@ require (
 	google.golang.org/protobuf v1.36.12
 )
 
-require github.com/hashicorp/go-memdb v1.3.5 // indirect
+require github.com/hashicorp/go-memdb v1.3.5
 
 require (
 	codeberg.org/go-fonts/liberation v0.5.0 // indirect
@@ -133,7 +133,7 @@ require (
 	github.com/spf13/cobra v1.10.2 // indirect
 	github.com/spf13/pflag v1.0.10 // indirect
 	github.com/tetratelabs/wazero v1.9.0 // indirect
-	github.com/tidwall/btree v1.8.2 // indirect
+	github.com/tidwall/btree v1.8.2
 	github.com/tinylib/msgp v1.6.4 // indirect
 	github.com/tmc/grpc-websocket-proxy v0.0.0-20220101234140-673ab2c3ae75 // indirect
 	github.com/understudy-rpc/understudy/server v0.0.0-00010101000000-000000000000

@@ -26,6 +26,7 @@ type publishedRun struct {
 var publishedRuns = []publishedRun{
 	{"pause", Pause, "-only kill,hang,raft,handover,rows,sessions"},
 	{"defaults", Defaults, ""},
+	{"ordinary", Ordinary, ""},
 	{"stragglers", Stragglers, ""},
 	{"peers", Peers, ""},
 	{"overload", Overload, ""},

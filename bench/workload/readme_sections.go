@@ -18,11 +18,12 @@ type section struct {
 
 var sections = []section{
 	{report.ReadmeFile, "performance", []string{"pause", "peers", "stragglers", "defaults"}, formatReadme},
-	{report.ReferenceFile, "conditions", []string{"pause", "defaults", "stragglers", "peers", "overload", "restart"},
-		formatConditions},
+	{report.ReferenceFile, "conditions",
+		[]string{"pause", "defaults", "ordinary", "stragglers", "peers", "overload", "restart"}, formatConditions},
 	{report.ReferenceFile, "failover", []string{"pause"}, formatFailover},
 	{report.ReferenceFile, "cpu", []string{"defaults"}, formatCPU},
 	{report.ReferenceFile, "throughput", []string{"defaults"}, formatThroughput},
+	{report.ReferenceFile, "ordinary", []string{"ordinary"}, formatOrdinary},
 	{report.ReferenceFile, "slow-replica", []string{"stragglers"}, formatSlowReplica},
 	{report.ReferenceFile, "quorum-cpu", []string{"stragglers"}, formatQuorumCPU},
 	{report.ReferenceFile, "peers", []string{"peers"}, formatPeers},
@@ -195,4 +196,18 @@ func formatRestarts(all *figures) string {
 		{"One backup", all.estimate("backup_restart_seconds", 1)},
 		{"All three replicas", all.estimate("restart_seconds", 1)},
 	})
+}
+
+func formatOrdinary(all *figures) string {
+	var table strings.Builder
+	table.WriteString("| Ordinary × deterministic | Allocations | CPU of all processes | CPU of the primary |\n")
+	table.WriteString("| --- | --: | --: | --: |\n")
+	for _, handler := range []string{"trivial", "large"} {
+		ratio := func(name string) string { return all.estimate("ordinary_"+handler+"_"+name+"_x_deterministic", 2) }
+		fmt.Fprintf(&table, "| The %s handler | %s | %s | %s |\n",
+			handler, ratio("allocs"), ratio("cpu"), ratio("primary_cpu"))
+	}
+	fmt.Fprintf(&table, "\nAt `Stable`, a call takes %s hops with an ordinary handler, and %s with a deterministic one.",
+		all.rounded("ordinary_hops"), all.rounded("deterministic_hops"))
+	return table.String()
 }
