@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"net"
 	"slices"
-	"strings"
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/storeguard"
@@ -22,8 +21,8 @@ import (
 //     check or has no effect. A member confirms each generation only once.
 //  3. It writes the record with the current epoch, and with an offset that puts later revisions
 //     into the new generation.
-//
-// A replica with a journal records the fence there before it confirms it.
+//  4. With journals it hands over. The new epoch in the journals then replaces the fence, which is
+//     only in memory.
 
 // Reattach writes the group's record to an empty or stale store, after fencing the members against
 // every other store. without names the members that the operator has stopped. The protocol is
@@ -38,8 +37,7 @@ func (n *Node) Reattach(ctx context.Context, without []string) error {
 		return fmt.Errorf("replica: Reattach: %w", err)
 	}
 	in.log.Warn("re-attached the group to the store; destroy the old etcd's data",
-		"epoch", r.claim.Epoch, "in_sync", fmt.Sprint(r.claim.InSync), "without", fmt.Sprint(without),
-		"holds_pending_work", r.claim.CallsLost)
+		"epoch", r.claim.Epoch, "in_sync", fmt.Sprint(r.claim.InSync), "without", fmt.Sprint(without))
 	return nil
 }
 
@@ -50,8 +48,6 @@ type reattachment struct {
 
 	stale election.State   // the store's contents
 	claim storeguard.Claim // the record to write
-
-	mayLackCalls bool // the excluded replicas may have sent calls that no other replica knows of
 }
 
 // run fences the members at the next generation, so that they reject the records of every earlier
@@ -64,9 +60,6 @@ func (r *reattachment) run(ctx context.Context) error {
 	// A fence is permanent, so first check without one that the attempt can succeed.
 	current, err := r.poll(ctx, 0)
 	if err != nil {
-		return err
-	}
-	if err := r.checkPendingWork(); err != nil {
 		return err
 	}
 
@@ -91,46 +84,13 @@ func (r *reattachment) run(ctx context.Context) error {
 	return r.in.n.store.Reattach(ctx, r.stale, r.claim, current+1)
 }
 
-// mayHaveServedAlone reports whether the replicas named in without may have sent calls or run tasks
-// that the others do not know of. members are those that the old store could elect.
-//
-// At every level, a call leaves only once floor replicas have its entry. One of them must have been
-// a member, and the others may have joined it since.
-func mayHaveServedAlone(without []string, members []election.Member, floor int) bool {
-	isExcluded := func(m election.Member) bool { return slices.Contains(without, m.Name) }
-	names := slices.Compact(slices.Sorted(slices.Values(without)))
-	return len(names) >= floor && slices.ContainsFunc(members, isExcluded)
-}
-
-// isPrimary reports whether the record names this replica as the primary, serving or not.
-func (r *reattachment) isPrimary() bool { return r.in.m.View().Primary == r.in.self }
-
-// checkPendingWork fails if this replica is the primary, and would repeat work that the excluded
-// replicas may have run. Only a takeover can hold that back, because a primary has begun it.
-func (r *reattachment) checkPendingWork() error {
-	if !r.mayLackCalls || !r.isPrimary() {
-		return nil
-	}
-
-	// A primary that does not serve may have entries left to execute, which can add work.
-	primary := r.in.m.ServingPrimary()
-	if primary != nil && !r.in.machine.HasPendingWork(max(r.in.m.Now(), r.in.m.Wall().UnixMicro())) {
-		return nil
-	}
-	return fmt.Errorf("the primary %s cannot hold back the pending work that %s may have run already; "+
-		"if another replica is in-sync, stop %[1]s and add it to --without, and otherwise re-create the group "+
-		"from its journal or its snapshot", r.in.self.Name, strings.Join(r.without, ", "))
-}
-
 // recordLoss makes the numbers of topics jump if the operator has excluded replicas, which may have
 // served alone. A primary logs that itself, and its successor finds it in the group's record.
-// A backup also makes the next takeover hold back the pending work, as after a forced recovery.
 func (r *reattachment) recordLoss(ctx context.Context) error {
 	if len(r.without) == 0 {
 		return nil
 	}
 	r.claim.LostUpTo = r.in.m.LostUpTo()
-	r.claim.CallsLost = r.mayLackCalls && !r.isPrimary()
 	if r.in.m.ServingPrimary() == nil {
 		return nil
 	}
@@ -187,7 +147,6 @@ func (r *reattachment) poll(ctx context.Context, generation int64) (previous int
 	if err != nil {
 		return 0, err
 	}
-	r.mayLackCalls = mayHaveServedAlone(r.without, members, view.Group.Floor())
 
 	// No response may contradict the record that this replica is about to write.
 	for _, resp := range responses {

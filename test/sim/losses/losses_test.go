@@ -113,7 +113,6 @@ var ways = []way{
 	{name: "accept the only journal as stale", replicas: 1, lose: (*deployment).acceptOnlyJournal},
 	{name: "without two, with quorum commit", hasQuorum: true, lose: (*deployment).forceWithoutTwo},
 	{name: "without two, with a copied journal", lose: (*deployment).forceWithCopy},
-	{name: "reattach without the primary", replicas: 2, lose: (*deployment).reattachWithoutPrimary},
 	{name: "without two, by default", isExact: true, lose: (*deployment).forceWithoutTwo},
 	{name: "copy the only directory", replicas: 1, isExact: true, lose: (*deployment).copyDirectory},
 }

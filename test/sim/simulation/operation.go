@@ -221,73 +221,36 @@ func (r *run) crashRole(role string) func() {
 	}
 }
 
-// reattach empties the store, and writes the group's record to it again.
+// reattach empties the store for good, and writes the group's record to it again.
 func (r *run) reattach() {
 	n := r.nemesis
 	d := r.plan.Disaster
-	primary := hostIndex(n.view().Primary.Name)
-	repairStore := n.inject(Fault{At: r.elapsed(), Kind: "store emptied"}, nil)
-	if repairStore == nil {
+	before := n.view()
+	if n.inject(Fault{At: r.elapsed(), Kind: "store emptied"}, nil) == nil {
 		return
 	}
 	time.Sleep(d.Wait)
 	restart := r.crashRole(d.Crash)
-	defer restart()
 	time.Sleep(d.Wait)
-
-	// Excluding MinInSync replicas is an accepted loss, which fails the unfinished nested calls. As
-	// with a restore, the operator of two banks avoids that, and repairs the store instead.
-	if r.plan.Second != nil && r.plan.MinInSync == 1 && slices.ContainsFunc(r.allReplicas(), n.isCrashed) {
-		repairStore()
-		return
-	}
-
-	// If the primary refuses, the runbook says to stop it, provided that another replica remains.
-	remaining, isRefused := r.tryReattach(primary)
-	if isRefused && remaining > 1 {
-		restartPrimary := r.crashRole("primary")
-		defer restartPrimary()
-		_, isRefused = r.tryReattach(primary)
-	}
-	if isRefused {
-		repairStore()
-		return
-	}
-
-	n.mu.Lock()
-	n.original = nil
-	n.mu.Unlock()
-	r.coverage.add(reattached, 1)
-}
-
-// tryReattach re-attaches the group without its crashed replicas, and returns the number of the
-// others. isRefused reports that the primary has refused, because of its pending work.
-func (r *run) tryReattach(primary int) (remaining int, isRefused bool) {
 	var running []int
 	var stopped []string
 	for i := range r.plan.Replicas {
-		if r.nemesis.isCrashed(i) {
+		if n.isCrashed(i) {
 			stopped = append(stopped, r.replicaHost(i))
 		} else {
 			running = append(running, i)
 		}
 	}
-	at := primary
-	if r.nemesis.isCrashed(at) {
-		at = running[r.plan.Disaster.Replica%len(running)]
+	at := hostIndex(before.Primary.Name)
+	if n.isCrashed(at) {
+		at = running[d.Replica%len(running)]
 	}
-
-	mayRefuse := at == primary && len(stopped) >= r.plan.MinInSync
-	r.retry("reattach", func(ctx context.Context) error {
-		err := r.cluster.Replica(at).Reattach(ctx, stopped...)
-		isRefused = mayRefuse && err != nil && strings.Contains(err.Error(), "pending work")
-		if isRefused {
-			r.trace("      refused: %v", err)
-			return nil
-		}
-		return err
-	})
-	return len(running), isRefused
+	r.retry("reattach", func(ctx context.Context) error { return r.cluster.Replica(at).Reattach(ctx, stopped...) })
+	n.mu.Lock()
+	n.original = nil
+	n.mu.Unlock()
+	restart()
+	r.coverage.add(reattached, 1)
 }
 
 // raiseDurability restarts one replica after the other with an empty, synced disk. In between the
