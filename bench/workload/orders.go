@@ -28,8 +28,8 @@ type ordersRun struct {
 
 // Orders compares a realistic handler with the same logic on hashicorp/raft, whose state is in
 // go-memdb or in Go maps. A call reads five rows, scans five through an index, writes three, and
-// appends an event for one subscriber. All systems have mutual TLS and synced logs, receive the same
-// calls from 64 callers in alternating windows, and write snapshots by the same rule.
+// appends an event for one subscriber. All systems have mutual TLS and synced logs, receive the
+// same calls from 64 callers in alternating windows, and write snapshots by the same rule.
 //
 // A window includes the CPU time until the servers are idle. The figures are totals, because a
 // median would hide the garbage collections and the snapshots. By default every server writes at

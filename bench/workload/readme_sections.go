@@ -207,7 +207,8 @@ func formatOrdinary(all *figures) string {
 		fmt.Fprintf(&table, "| The %s handler | %s | %s | %s |\n",
 			handler, ratio("allocs"), ratio("cpu"), ratio("primary_cpu"))
 	}
-	fmt.Fprintf(&table, "\nAt `Stable`, a call takes %s hops with an ordinary handler, and %s with a deterministic one.",
+	fmt.Fprintf(&table,
+		"\nAt `Stable`, a call takes %s hops with an ordinary handler, and %s with a deterministic one.",
 		all.rounded("ordinary_hops"), all.rounded("deterministic_hops"))
 	return table.String()
 }

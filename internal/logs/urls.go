@@ -11,8 +11,8 @@ var (
 	// URL may be malformed or relative, so only the quotes delimit it.
 	quotedURL = regexp.MustCompile(`\b(Get|Head|Post|Put|Patch|Delete|Options|parse) "((?:[^"\\]|\\.)*)"`)
 
-	// otherQuotedURL matches the start of a url.Error with any other method, or of one that has been
-	// quoted again. The colon after the URL tells it from a quoted link.
+	// otherQuotedURL matches the start of a url.Error with any other method, or of one that has
+	// been quoted again. The colon after the URL tells it from a quoted link.
 	otherQuotedURL = regexp.MustCompile(`\b([A-Z][a-z]+ \\*")(https?://[^\s"\\]*)(\\*": )`)
 
 	// bareURL matches a URL anywhere in a text, without the punctuation that follows it.

@@ -177,8 +177,9 @@ var errTokenWithoutPrincipal = status.Error(codes.FailedPrecondition, "understud
 	"idempotency key, but no principal, so another user with the same key would receive its reply; let "+
 	"replica.WithPrincipal return the token's user")
 
-// sharesKeysWithOtherUsers reports whether a call has a token, by which an ordinary handler can tell
-// its user, and an idempotency key in the space of all anonymous callers. No two tasks have one key.
+// sharesKeysWithOtherUsers reports whether a call has a token, by which an ordinary handler can
+// tell its user, and an idempotency key in the space of all anonymous callers. No two tasks have
+// one key.
 func sharesKeysWithOtherUsers(ctx context.Context, caller metadata.MD) bool {
 	hasChosenKey := len(caller[wire.IdempotencyKey]) > 0 && len(caller[wire.TaskKey]) == 0
 	return hasChosenKey && wire.Principal(caller) == "" &&
