@@ -57,6 +57,8 @@ func TestUseOfAnUnstableNameIsDetected(t *testing.T) {
 		"replica.New(new(transport.Monitor).Stats())":   "",
 		`import o "` + module + `/orderstate"`:          "orderstate",
 		`import _ "` + module + `/proto/understudy/v1"`: "",
+
+		"import \"example.com/other\"\nreplica.New(other.Stats())": "",
 	} {
 		if got := strings.Join(unstableNamesIn(text, m), " "); got != want {
 			t.Errorf("%q: got %q, want %q", text, got, want)
@@ -116,7 +118,7 @@ func unstableNamesIn(text string, m marks) (used []string) {
 		}
 	}
 
-	selectors := selectorsIn(text)
+	selectors := selectorsIn(withoutForeignNames(text))
 	hasStableMeaning := map[string]bool{} // by ".M"
 	var candidates []string
 	for name, isMarked := range m {
@@ -154,4 +156,17 @@ func unstableNamesIn(text string, m marks) (used []string) {
 	}
 	slices.Sort(used)
 	return used
+}
+
+var anyImport = regexp.MustCompile(`(?m)^(?:import |\t)"([\w./-]+)"$`)
+
+// withoutForeignNames removes the names that text takes from the packages of other modules.
+func withoutForeignNames(text string) string {
+	for _, match := range anyImport.FindAllStringSubmatch(text, -1) {
+		if !strings.HasPrefix(match[1], module) {
+			qualified := regexp.MustCompile(`(^|[^\w.])` + regexp.QuoteMeta(path.Base(match[1])) + `\.\w+`)
+			text = qualified.ReplaceAllString(text, "${1}")
+		}
+	}
+	return text
 }

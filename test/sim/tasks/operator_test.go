@@ -85,6 +85,8 @@ func wantTaskStatus(t *testing.T, c *understudytest.Cluster, want replica.TaskSt
 		want.LastError = got[0].LastError
 		want.LastErrorKey = got[0].LastErrorKey
 		want.LastErrorAt = got[0].LastErrorAt
+		want.HasErrorText = got[0].HasErrorText
+		want.NextRetryAt = got[0].NextRetryAt
 	}
 	if len(got) != 1 || got[0] != want {
 		t.Errorf("got the tasks %+v, want %+v", got, want)
