@@ -54,8 +54,11 @@ test('an address without a group, or with a name that is no group', async (t) =>
   assert.equal(await page.locator(':focus').getAttribute('href'), '#orders');
 
   await page.goto(`${pageURL}#payments`);
-  await see(page, '.notice', 'the store has no group "payments"');
-  assert.doesNotMatch(await page.title() + await page.locator('main').innerText(), /healthy|orders|accounts/);
+  // Only the advice may name the other groups. Anywhere else their data would pass for this one's.
+  const advice = 'the store has no group "payments"; check the name, because it has accounts, orders;';
+  await see(page, '.notice', advice);
+  const shown = await page.title() + await page.locator('main').innerText();
+  assert.doesNotMatch(shown.replace(advice, ''), /healthy|orders|accounts/);
   assert.equal(await page.locator('#groups a').count(), 2);
 
   await page.goto(`${pageURL}#%/`);
