@@ -35,11 +35,11 @@ func (c *Cluster) allowLaterMismatches() {
 // awaitRepairs gives the backups that have differed some time to take the primary's state, because
 // only then do they know which rows have differed. It delays no test that passes.
 func (c *Cluster) awaitRepairs() {
-	const patience, interval = 5 * time.Second, 10 * time.Millisecond
+	const timeout, interval = 5 * time.Second, 10 * time.Millisecond
 	if c.allowsMismatches {
 		return
 	}
-	for range patience / interval {
+	for range timeout / interval {
 		if !slices.ContainsFunc(c.nodes, (*node).needsRepair) {
 			return
 		}

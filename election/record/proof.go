@@ -45,7 +45,8 @@ type AcceptLoss struct {
 
 func (a AcceptLoss) apply(s State) (Group, error) {
 	s.Group.LossAcceptedBefore = max(s.Group.LossAcceptedBefore, a.Before)
-	s.Group.CallsLost = a.CallsLost || (s.Group.Forced && s.Group.CallsLost)
+	hasPendingLoss := s.Group.Forced && s.Group.CallsLost
+	s.Group.CallsLost = a.CallsLost || hasPendingLoss
 	s.Group.Forced = true
 	return s.Group, nil
 }

@@ -101,9 +101,10 @@ func (p *program) modeOf(r root) mode {
 	if r.isMethod() {
 		isLocal := p.Exempt["/"+r.Service+"/"] || infrastructure.MatchString(r.Service)
 		inheritsPrimaryOnly := p.Exempt[r.Service] && r.Kind == unaryMethod
+		bypassesReplica := r.IsOnServer && p.Replicated
 
 		switch {
-		case isLocal || (r.IsOnServer && p.Replicated):
+		case isLocal || bypassesReplica:
 			return unreplicated
 		case p.ReadOnly[r.Name] && !p.Ordered[r.Name]:
 			return readOnly

@@ -109,7 +109,8 @@ func (m *Machine) firingTimers() map[[2]string]bool {
 func (m *Machine) markedRows(loss Loss) iter.Seq[tables.Row] {
 	// A TTL has no handler, and so makes no call.
 	isWork := func(table string) bool {
-		return tables.IsOutboxTable(table) || (tables.IsTimerTable(table) && table != tables.TTLTable)
+		hasTimerHandler := tables.IsTimerTable(table) && table != tables.TTLTable
+		return tables.IsOutboxTable(table) || hasTimerHandler
 	}
 
 	return func(yield func(tables.Row) bool) {
