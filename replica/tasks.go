@@ -28,6 +28,6 @@ type TaskStatus struct {
 	HasErrorText bool `json:",omitempty"`
 
 	// NextRetryAt is when the delay of the first failed operation ends, in the group's time. It is
-	// zero if none has a delay, or if 1,000 other timers are due before it.
+	// zero if none has a delay, or if 1,000 operations of other tasks are due before it.
 	NextRetryAt time.Time `json:",omitzero"`
 }

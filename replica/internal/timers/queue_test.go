@@ -10,7 +10,7 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-func newEmptyQueue() *Queue { return NewQueue(tables.New(tables.NewCatalog()), nil, WindowLimits{}) }
+func newEmptyQueue() *Queue { return NewQueue(tables.New(tables.NewCatalog()), WindowLimits{}) }
 
 // timerRow returns the row of a timer whose handler holds one key.
 func timerRow(name, key, held string, dueUs int64) tables.Row {
@@ -138,9 +138,9 @@ func TestCostPerTimerIsLogarithmic(t *testing.T) {
 			}
 			allocations = testing.AllocsPerRun(1, func() {
 				comparisons = 0
-				q := newQueue(tables.New(tables.NewCatalog()), nil, WindowLimits{}, func(a, b Item) bool {
+				q := newQueue(tables.New(tables.NewCatalog()), WindowLimits{}, func(a, b Item) bool {
 					comparisons++
-					return isEarlier(a, b)
+					return IsEarlier(a, b)
 				})
 				addDue(q, rows...)
 				for i := range n / 2 {
@@ -228,6 +228,29 @@ func TestRetriesAreSpreadOverOneMoreDelay(t *testing.T) {
 
 		if slices.Min(quarters[:]) < 70 {
 			t.Errorf("%s: the quarters of the delay have %d retries, want about 100 each", name, quarters)
+		}
+	}
+}
+
+func TestSubmittedTimerLeavesOnce(t *testing.T) {
+	for name, leave := range map[string]func(q *Queue, withdraw func()){
+		"withdrawn": func(_ *Queue, withdraw func()) { withdraw() },
+		"withdrawn while it fires": func(q *Queue, withdraw func()) {
+			a := q.Start()
+			withdraw()
+			q.Finish(a, Done)
+		},
+		"fired at the second attempt": func(q *Queue, withdraw func()) {
+			q.Finish(q.Start(), Retry)
+			q.Finish(q.Start(), Done)
+			withdraw()
+		},
+	} {
+		q := newEmptyQueue()
+		departures := 0
+		leave(q, q.Submit(timerRow("a", "k", "k", 1), new(tables.TaskOutcome), func() { departures++ }))
+		if departures != 1 || len(q.lanes) > 0 {
+			t.Errorf("%s: the timer has left %d times, and %d lanes remain", name, departures, len(q.lanes))
 		}
 	}
 }

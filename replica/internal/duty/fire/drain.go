@@ -50,7 +50,7 @@ func (d *Duty) HasRunningTasks() bool {
 
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.mayStart() && s.queue.HasCalls()
+	return s.mayStart() && s.tasks.HasCalls()
 }
 
 func (s *scheduler) addDrains(delta int) {

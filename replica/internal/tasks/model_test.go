@@ -1,4 +1,4 @@
-package timers
+package tasks
 
 import (
 	"cmp"
@@ -13,11 +13,12 @@ import (
 
 	"github.com/understudy-rpc/understudy/internal/tables"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/timers"
 )
 
 // A modelTimer is what the model knows about the row of a task's timer.
 type modelTimer struct {
-	Item
+	timers.Item
 	root    root
 	state   modelState
 	sinceUs int64
@@ -33,26 +34,26 @@ const (
 	gone
 )
 
-// A modelCall holds a place until its function has returned, it has finished, and its timer is
-// gone.
+// A modelCall holds a place until its function has returned and its timer is gone.
 type modelCall struct {
 	*Call
-	timer                    *modelTimer
-	hasFinished, hasReturned bool
+	timer       *modelTimer
+	hasReturned bool
 }
 
-// A taskModel drives a Queue, and derives from plain lists what the queue must do.
+// A taskModel drives a Dispatcher, and derives from plain lists what it must do.
 type taskModel struct {
 	t      *testing.T
 	random *rand.Rand
-	q      *Queue
+	d      *Dispatcher
 	limit  int
 	roots  int
 
-	nowUs  int64
-	timers map[string]*modelTimer // by key
-	calls  []*modelCall
-	line   []root // the roots with waiting timers, in the order of their turns
+	nowUs      int64
+	timers     map[string]*modelTimer // by key
+	calls      []*modelCall           // those that hold a place
+	unfinished []*modelCall           // those that await FinishCall, with or without a place
+	line       []root                 // the roots with waiting timers, in the order of their turns
 }
 
 func TestTasksFollowTheModel(t *testing.T) {
@@ -61,7 +62,7 @@ func TestTasksFollowTheModel(t *testing.T) {
 		limit := 1 + random.IntN(12)
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			m := &taskModel{
-				t: t, random: random, q: newTaskQueue(limit), limit: limit, roots: 1 + random.IntN(8),
+				t: t, random: random, d: newDispatcher(limit), limit: limit, roots: 1 + random.IntN(8),
 				timers: map[string]*modelTimer{},
 			}
 			steps := []func(){
@@ -74,16 +75,16 @@ func TestTasksFollowTheModel(t *testing.T) {
 			}
 
 			// Every task ends, and leaves nothing behind.
-			for len(m.timers)+len(m.calls) > 0 {
+			for len(m.timers)+len(m.calls)+len(m.unfinished) > 0 {
 				for _, step := range []func(){m.advance, m.start, m.finishCall, m.markReturned, m.fire} {
 					step()
 					m.check()
 				}
 			}
-			task := m.q.tasks[0]
+			task := m.d.tasks[0]
 			b := task.backlog
 			inLines := b.firstAttempts.Len() + b.retries.Len()
-			if left := len(task.calls) + len(b.takenBy) + b.byRoot.Len() + inLines + len(m.q.lanes); left > 0 {
+			if left := len(task.calls) + len(b.takenBy) + b.byRoot.Len() + inLines; left > 0 {
 				t.Errorf("%d entries remain", left)
 			}
 		})
@@ -141,7 +142,7 @@ func (m *taskModel) forget(timer *modelTimer) {
 	}
 
 	for i, c := range m.calls { // a step frees at most one
-		if c.hasReturned && c.hasFinished && c.timer.state == gone {
+		if c.hasReturned && c.timer.state == gone {
 			m.calls = slices.Delete(m.calls, i, i+1)
 			m.updateLine(c.timer.root, true)
 			return
@@ -169,13 +170,13 @@ func (m *taskModel) set() {
 		m.forget(old)
 	}
 
-	m.q.Apply(change)
-	m.timers[key] = &modelTimer{Item: newItem(row, value), root: root{rootName, value.GetAttempts() > 0}}
+	m.d.Apply(change)
+	m.timers[key] = &modelTimer{Item: timers.NewItem(row, value), root: root{rootName, value.GetAttempts() > 0}}
 }
 
 func (m *taskModel) delete() {
 	if _, key := m.randomKey(); m.timers[key] != nil {
-		m.q.Apply(deletion(m.timers[key].Row))
+		m.d.Apply(deletion(m.timers[key].Row))
 		m.forget(m.timers[key])
 	}
 }
@@ -194,7 +195,7 @@ func (m *taskModel) hasten() {
 	}
 
 	want := timer.state == sleeping
-	if got := m.q.Hasten(timer.Row, m.nowUs); got != want {
+	if got := m.d.Hasten(timer.Row, m.nowUs); got != want {
 		m.t.Fatalf("Hasten(%s) = %t in the state %d", key, got, timer.state)
 	}
 	if want {
@@ -204,7 +205,7 @@ func (m *taskModel) hasten() {
 
 func (m *taskModel) advance() {
 	m.nowUs += m.random.Int64N(5)
-	m.q.Advance(m.nowUs, math.MaxInt)
+	m.d.Advance(m.nowUs, math.MaxInt)
 	for _, timer := range m.inState(sleeping) {
 		if timer.DueUs <= m.nowUs {
 			m.markWaiting(timer)
@@ -238,7 +239,7 @@ func (m *taskModel) next() *modelTimer {
 
 func (m *taskModel) start() {
 	want := m.next()
-	got := m.q.StartCall()
+	got := m.d.StartCall()
 	if got == nil && want == nil {
 		return
 	}
@@ -247,7 +248,9 @@ func (m *taskModel) start() {
 	}
 
 	want.state = calling
-	m.calls = append(m.calls, &modelCall{Call: got, timer: want})
+	c := &modelCall{Call: got, timer: want}
+	m.calls = append(m.calls, c)
+	m.unfinished = append(m.unfinished, c)
 	m.updateLine(want.root, true)
 }
 
@@ -259,13 +262,14 @@ func (m *taskModel) randomCall() *modelCall {
 }
 
 func (m *taskModel) finishCall() {
-	c := m.randomCall()
-	if c == nil || c.hasFinished {
+	if len(m.unfinished) == 0 {
 		return
 	}
+	i := m.random.IntN(len(m.unfinished))
+	c := m.unfinished[i]
+	m.unfinished = slices.Delete(m.unfinished, i, i+1)
 
-	c.hasFinished = true
-	m.q.FinishCall(c.Call, new(tables.TaskOutcome))
+	m.d.FinishCall(c.Call, new(tables.TaskOutcome))
 	if c.timer.state == calling {
 		c.timer.state = inLane
 	}
@@ -275,14 +279,16 @@ func (m *taskModel) finishCall() {
 func (m *taskModel) markReturned() {
 	if c := m.randomCall(); c != nil && !c.hasReturned {
 		c.hasReturned = true
-		m.q.MarkReturned(c.Call)
+		if hasFreed := m.d.MarkReturned(c.Call); hasFreed != (c.timer.state == gone) {
+			m.t.Fatalf("MarkReturned(%s) = %t in the state %d", c.Key, hasFreed, c.timer.state)
+		}
 		m.forget(nil)
 	}
 }
 
-// fire fires a timer. The queue learns of its deletion before or after the end of the attempt.
+// fire fires a timer. The dispatcher learns of its deletion before or after the end of the attempt.
 func (m *taskModel) fire() {
-	a := m.q.Start()
+	a := m.d.queue.Start()
 	if hasReady := len(m.inState(inLane)) > 0; (a != nil) != hasReady {
 		m.t.Fatalf("started %+v, with %d results", a, len(m.inState(inLane)))
 	}
@@ -295,25 +301,29 @@ func (m *taskModel) fire() {
 		m.t.Fatalf("%s fires without a result", a.Key)
 	}
 	if m.random.IntN(2) == 0 {
-		m.q.Apply(deletion(timer.Row))
-		m.q.Finish(a, Done)
+		m.d.Apply(deletion(timer.Row))
+		m.d.queue.Finish(a, timers.Done)
 	} else {
-		m.q.Finish(a, Done)
-		m.q.Apply(deletion(timer.Row))
+		m.d.queue.Finish(a, timers.Done)
+		m.d.Apply(deletion(timer.Row))
 	}
 	m.forget(timer)
 }
 
-// check compares what the queue reports with the model.
+// check compares what the dispatcher reports with the model.
 func (m *taskModel) check() {
-	want := TaskStatus{Name: "task", Running: len(m.calls)}
+	if err := m.d.valid(); err != nil {
+		m.t.Fatal(err)
+	}
+
+	want := Status{Name: "task", Running: len(m.calls)}
 	hasCalls := false
 	for _, timer := range m.timers {
 		if timer.root.isRetry {
 			want.Retrying++
 		}
 		if timer.state == sleeping && timer.root.isRetry {
-			due := time.UnixMicro(newItem(timer.Row, tables.DecodeTimer(timer.Value)).DueUs).UTC()
+			due := time.UnixMicro(timers.NewItem(timer.Row, tables.DecodeTimer(timer.Value)).DueUs).UTC()
 			if want.NextRetryAt.IsZero() || due.Before(want.NextRetryAt) {
 				want.NextRetryAt = due
 			}
@@ -326,15 +336,20 @@ func (m *taskModel) check() {
 		}
 		hasCalls = hasCalls || timer.state == calling || timer.state == inLane
 
-		if got := m.q.IsRunning(timer.Row); got != (timer.state == calling) {
+		if got := m.d.IsRunning(timer.Row); got != (timer.state == calling) {
 			m.t.Fatalf("IsRunning(%s) = %t in the state %d", timer.Key, got, timer.state)
 		}
 	}
 
-	if got := m.q.Tasks(m.nowUs)[0]; got != want || m.q.HasCalls() != hasCalls {
-		m.t.Fatalf("got %+v and HasCalls %t, want %+v and %t", got, m.q.HasCalls(), want, hasCalls)
+	if got := m.d.Status(m.nowUs)[0]; got != want || m.d.HasCalls() != hasCalls {
+		m.t.Fatalf("got %+v and HasCalls %t, want %+v and %t", got, m.d.HasCalls(), want, hasCalls)
 	}
-	if m.q.Oldest() != m.q.Next() {
+	if m.d.queue.Oldest() != math.MaxInt64 {
 		m.t.Fatal("a task counts as a late timer")
+	}
+
+	hasDue := len(m.inState(sleeping)) < len(m.timers)
+	if m.d.HasDue() != hasDue || m.d.Counts().Pending != len(m.timers) {
+		m.t.Fatalf("got HasDue %t and %+v, want %t and %d timers", m.d.HasDue(), m.d.Counts(), hasDue, len(m.timers))
 	}
 }

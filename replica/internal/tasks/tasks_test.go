@@ -1,4 +1,4 @@
-package timers
+package tasks
 
 import (
 	"fmt"
@@ -6,17 +6,46 @@ import (
 	"runtime"
 	"slices"
 	"testing"
+	"time"
 
 	"github.com/understudy-rpc/understudy/internal/format"
 	"github.com/understudy-rpc/understudy/internal/tables"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/timers"
 )
 
-// newTaskQueue returns a queue with one task. A limit of 0 selects the default.
-func newTaskQueue(limit int) *Queue {
+// newDispatcher returns a dispatcher with one task. A limit of 0 selects the default.
+func newDispatcher(limit int) *Dispatcher {
 	catalog := tables.NewCatalog()
 	catalog.AddTask(&tables.Task{Name: "task"})
-	return NewQueue(tables.New(catalog), map[string]int{"task": limit}, WindowLimits{})
+	queue := timers.NewQueue(tables.New(catalog), timers.WindowLimits{})
+	return NewDispatcher(catalog, map[string]int{"task": limit}, queue)
+}
+
+// timerRow returns the row of a timer whose handler holds one key.
+func timerRow(name, key, held string, dueUs int64) tables.Row {
+	timer := &pb.Timer{DueUs: dueUs, Keys: [][]byte{[]byte(held)}}
+	return tables.Row{Table: tables.TimerTable(name), Key: key, Value: tables.EncodeTimer(timer)}
+}
+
+func deletion(r tables.Row) tables.Change {
+	return tables.Change{Row: tables.Row{Table: r.Table, Key: r.Key}, Old: r.Value}
+}
+
+func addDue(d *Dispatcher, rows ...tables.Row) {
+	for _, r := range rows {
+		d.Apply(tables.Change{Row: r})
+	}
+	d.Advance(math.MaxInt32, len(rows))
+}
+
+// startAll starts and orders every attempt that the queue of d allows.
+func startAll(d *Dispatcher) (started []*timers.Attempt) {
+	for a := d.queue.Start(); a != nil; a = d.queue.Start() {
+		d.queue.MarkOrdered(a)
+		started = append(started, a)
+	}
+	return started
 }
 
 // taskRows returns n timers of the task. keyFormat makes a key from the number of each.
@@ -28,38 +57,44 @@ func taskRows(keyFormat string, n int, dueUs int64) (rows []tables.Row) {
 	return rows
 }
 
-func startCalls(q *Queue) (started []*Call) {
-	for c := q.StartCall(); c != nil; c = q.StartCall() {
+func startCalls(d *Dispatcher) (started []*Call) {
+	for c := d.StartCall(); c != nil; c = d.StartCall() {
 		started = append(started, c)
 	}
 	return started
 }
 
 // finish ends a call whose function has returned.
-func finish(q *Queue, c *Call, outcome *tables.TaskOutcome) {
-	q.MarkReturned(c)
-	q.FinishCall(c, outcome)
+func finish(d *Dispatcher, c *Call, outcome *tables.TaskOutcome) {
+	d.MarkReturned(c)
+	d.FinishCall(c, outcome)
 }
 
 func TestTaskJoinsItsLaneOnlyAfterItsCall(t *testing.T) {
-	q := newTaskQueue(0)
-	addDue(q, timerRow("task", "first", "k", 1), timerRow("timer", "second", "k", 2))
-	call := q.StartCall()
-	timers := startAll(q)
-	wantKeys(t, timers, "second")
+	d := newDispatcher(0)
+	addDue(d, timerRow("task", "first", "k", 1))
+	d.queue.Apply(tables.Change{Row: timerRow("timer", "second", "k", 2)})
+	d.queue.Advance(2, 1)
+	call := d.StartCall()
+	firing := startAll(d)
+	if len(firing) != 1 || firing[0].Key != "second" {
+		t.Fatalf("started %+v, want only the timer that belongs to no task", firing)
+	}
 
 	outcome := new(tables.TaskOutcome)
-	finish(q, call, outcome)
-	wantKeys(t, startAll(q))
-	q.Finish(timers[0], Done)
+	finish(d, call, outcome)
+	if a := d.queue.Start(); a != nil {
+		t.Fatalf("%s fires beside a timer with the same keys", a.Key)
+	}
+	d.queue.Finish(firing[0], timers.Done)
 
 	// The outcome survives attempts that order no entry, so the task is not called again.
-	for _, o := range []Outcome{KeysHeld, Retry, Done} {
-		a := q.Start()
-		if a.TaskOutcome() != outcome || q.StartCall() != nil {
+	for _, o := range []timers.Outcome{timers.KeysHeld, timers.Retry, timers.Done} {
+		a := d.queue.Start()
+		if a.TaskOutcome() != outcome || d.StartCall() != nil {
 			t.Fatalf("before the outcome %d, the result of the call is lost", o)
 		}
-		q.Finish(a, o)
+		d.queue.Finish(a, o)
 	}
 }
 
@@ -68,52 +103,61 @@ func TestTaskJoinsItsLaneOnlyAfterItsCall(t *testing.T) {
 func TestRemovedTaskFreesItsPlace(t *testing.T) {
 	row := timerRow("task", "k", "k", 1)
 	outcome := new(tables.TaskOutcome)
-	for stage, leave := range map[string]func(*Queue){
-		"waiting": func(q *Queue) { q.Apply(deletion(row)) },
-		"without an outcome": func(q *Queue) {
-			finish(q, q.StartCall(), nil)
-			q.Apply(deletion(row))
+	for stage, leave := range map[string]func(*Dispatcher){
+		"waiting": func(d *Dispatcher) { d.Apply(deletion(row)) },
+		"without an outcome": func(d *Dispatcher) {
+			finish(d, d.StartCall(), nil)
+			d.Apply(deletion(row))
 		},
-		"running": func(q *Queue) {
-			call := q.StartCall()
-			q.Apply(deletion(row))
-			finish(q, call, outcome)
+		"running": func(d *Dispatcher) {
+			call := d.StartCall()
+			d.Apply(deletion(row))
+			finish(d, call, outcome)
 		},
-		"running twice": func(q *Queue) {
-			old := q.StartCall()
-			q.Apply(deletion(row))
-			addDue(q, row)
-			current := q.StartCall()
-			finish(q, old, new(tables.TaskOutcome))
-			finish(q, current, outcome)
+		"running twice": func(d *Dispatcher) {
+			old := d.StartCall()
+			d.Apply(deletion(row))
+			addDue(d, row)
+			current := d.StartCall()
+			finish(d, old, new(tables.TaskOutcome))
+			finish(d, current, outcome)
 
-			a := q.Start()
+			a := d.queue.Start()
 			if a.TaskOutcome() != outcome {
 				t.Error("the timer fires with the outcome of the earlier call")
 			}
-			q.Finish(a, Done)
+			d.queue.Finish(a, timers.Done)
 		},
-		"in a lane": func(q *Queue) {
-			finish(q, q.StartCall(), outcome)
-			q.Apply(deletion(row))
+		"overrun": func(d *Dispatcher) {
+			call := d.StartCall()
+			d.FinishCall(call, outcome)
+			d.Apply(deletion(row))
+			d.MarkReturned(call)
 		},
-		"firing": func(q *Queue) {
-			finish(q, q.StartCall(), outcome)
-			a := q.Start()
-			q.Apply(deletion(row))
-			q.Finish(a, Done)
+		"in a lane": func(d *Dispatcher) {
+			finish(d, d.StartCall(), outcome)
+			d.Apply(deletion(row))
+		},
+		"firing": func(d *Dispatcher) {
+			finish(d, d.StartCall(), outcome)
+			a := d.queue.Start()
+			d.Apply(deletion(row))
+			d.queue.Finish(a, timers.Done)
 		},
 	} {
-		q := newTaskQueue(0)
-		addDue(q, row)
-		leave(q)
-		if q.Start() != nil || q.StartCall() != nil || q.HasCalls() {
+		d := newDispatcher(0)
+		addDue(d, row)
+		leave(d)
+		if err := d.valid(); err != nil {
+			t.Errorf("%s: %v", stage, err)
+		}
+		if d.queue.Start() != nil || d.StartCall() != nil || d.HasCalls() {
 			t.Errorf("%s: the task remains", stage)
 		}
 
-		addDue(q, taskRows("%d", defaultTaskLimit+1, 1)...)
-		if started := len(startCalls(q)); started != defaultTaskLimit {
-			t.Errorf("%s: %d calls have started, want %d", stage, started, defaultTaskLimit)
+		addDue(d, taskRows("%d", defaultLimit+1, 1)...)
+		if started := len(startCalls(d)); started != defaultLimit {
+			t.Errorf("%s: %d calls have started, want %d", stage, started, defaultLimit)
 		}
 	}
 }
@@ -125,11 +169,11 @@ func TestRootGetsThreeQuartersOfWhatTheOthersLeave(t *testing.T) {
 		2:           {1, 1, 0},
 		math.MaxInt: {200, 200},
 	} {
-		q := newTaskQueue(limit)
+		d := newDispatcher(limit)
 		var got []int
 		for root := range want {
-			addDue(q, taskRows(fmt.Sprint(root, "/%d"), 200, 1)...)
-			got = append(got, len(startCalls(q)))
+			addDue(d, taskRows(fmt.Sprint(root, "/%d"), 200, 1)...)
+			got = append(got, len(startCalls(d)))
 		}
 		if !slices.Equal(got, want) {
 			t.Errorf("at the limit %d, successive roots get %d places, want %d", limit, got, want)
@@ -141,7 +185,7 @@ func TestRootGetsThreeQuartersOfWhatTheOthersLeave(t *testing.T) {
 // attempts and retries are both waiting at all times.
 func TestSteadyLoadStarvesNeitherRetriesNorFirstAttempts(t *testing.T) {
 	for limit, wantPercent := range map[int]int{1: 50, 2: 50, 20: 25, 100: 25} {
-		q := newTaskQueue(limit)
+		d := newDispatcher(limit)
 		added := 0
 		add := func(isRetry bool) {
 			added++
@@ -151,8 +195,8 @@ func TestSteadyLoadStarvesNeitherRetriesNorFirstAttempts(t *testing.T) {
 				timer.Attempts = 1
 				row.Value = tables.EncodeTimer(timer)
 			}
-			q.Apply(tables.Change{Row: row})
-			q.Advance(math.MaxInt64, 1)
+			d.Apply(tables.Change{Row: row})
+			d.Advance(math.MaxInt64, 1)
 		}
 		for range limit + 1 {
 			add(false)
@@ -163,11 +207,11 @@ func TestSteadyLoadStarvesNeitherRetriesNorFirstAttempts(t *testing.T) {
 		retries := 0
 		var running []*Call
 		for range calls {
-			running = append(running, startCalls(q)...)
+			running = append(running, startCalls(d)...)
 			oldest := running[0]
 			running = running[1:]
 
-			finish(q, oldest, nil)
+			finish(d, oldest, nil)
 			add(oldest.root.isRetry)
 			if oldest.root.isRetry {
 				retries++
@@ -200,32 +244,68 @@ func TestFailoverFailsTheTasksThatMayHaveBeenRunning(t *testing.T) {
 		"not those that were due later": {
 			0, slices.Concat(taskRows("a/%d", 1, 99), taskRows("b/%d", 9, failoverUs)), 1, "a/0"},
 	} {
-		q := newTaskQueue(c.limit)
-		q.MarkFailover(failoverUs)
+		d := newDispatcher(c.limit)
+		d.MarkFailover(failoverUs)
 		for _, row := range c.rows {
-			q.Apply(tables.Change{Row: row})
+			d.Apply(tables.Change{Row: row})
 		}
 
 		// The primary takes its backlog in batches, and tries to start calls after each.
-		for q.Next() < failoverUs {
-			if q.StartCall() != nil {
+		for d.Next() < failoverUs {
+			if d.StartCall() != nil {
 				t.Fatalf("%s: a call has started before the backlog is known", name)
 			}
-			q.Advance(2*failoverUs, 7)
+			d.Advance(2*failoverUs, 7)
 		}
 
 		var failed []string
-		for _, a := range startAll(q) {
+		for _, a := range startAll(d) {
 			if a.TaskOutcome().Err != nil {
 				failed = append(failed, a.Key)
 			}
-			q.Finish(a, Done)
+			d.queue.Finish(a, timers.Done)
 		}
 		if len(failed) != c.failed || !slices.Contains(failed, c.among) {
 			t.Errorf("%s: %d tasks have failed, want %d with %s: %q", name, len(failed), c.failed, c.among, failed)
 		}
-		if q.Tasks(0)[0].Running != 0 || q.StartCall() == nil {
+		if d.Status(0)[0].Running != 0 || d.StartCall() == nil {
 			t.Errorf("%s: the other tasks do not start", name)
+		}
+	}
+}
+
+// The end of the log may have started the task, and the first changes may precede its execution.
+func TestFailoverWaitsForTheLatestChanges(t *testing.T) {
+	const failoverUs = 100
+	d := newDispatcher(0)
+	d.MarkFailover(failoverUs)
+	if needsChanges := d.Advance(failoverUs, 1); !needsChanges {
+		t.Fatal("the first Advance does not ask for the changes")
+	}
+
+	d.Apply(tables.Change{Row: timerRow("task", "k", "k", 1)})
+	if needsChanges := d.Advance(failoverUs, 1); needsChanges {
+		t.Fatal("the second Advance asks for the changes again")
+	}
+	if d.StartCall() != nil || d.queue.Start() == nil {
+		t.Error("the task is called, although it may have killed the former primary")
+	}
+}
+
+func TestInterruptedCallWaitsOnlyForASpareThatMayCome(t *testing.T) {
+	for _, c := range []struct {
+		since               time.Duration
+		hasSpare, isJoining bool
+		want                time.Duration
+	}{
+		{0, true, true, 0},
+		{time.Second, false, false, time.Second},
+		{3 * time.Second, false, false, 0},
+		{3 * time.Second, false, true, 27 * time.Second},
+		{time.Minute, false, true, 0},
+	} {
+		if got := SpareWait(c.since, c.hasSpare, c.isJoining); got != c.want {
+			t.Errorf("%+v: the call waits for %v", c, got)
 		}
 	}
 }
@@ -251,7 +331,7 @@ func TestChargeCoversTheHeapOfAPendingTask(t *testing.T) {
 		}
 		db := tables.New(catalog)
 		feed := db.Follow(tables.IsTimerTable)
-		q := NewQueue(db, nil, WindowLimits{})
+		d := NewDispatcher(catalog, nil, timers.NewQueue(db, timers.WindowLimits{}))
 
 		before := liveHeap()
 		for i := range n {
@@ -268,9 +348,11 @@ func TestChargeCoversTheHeapOfAPendingTask(t *testing.T) {
 			}
 		}
 		for change := range feed.Take() {
-			q.Apply(change)
+			if d.HasTable(change.Table) {
+				d.Apply(change)
+			}
 		}
-		q.Advance(nowUs+n, n)
+		d.Advance(nowUs+n, n)
 
 		heap := liveHeap() - before
 		t.Logf("%s: a task has %d bytes of heap, and costs %d", keyFormat, heap/n, db.Footprint()/n)
@@ -278,7 +360,7 @@ func TestChargeCoversTheHeapOfAPendingTask(t *testing.T) {
 			t.Errorf("%s: the heap exceeds the charge, which has %d bytes for the queue",
 				keyFormat, format.TimerOverhead)
 		}
-		if waiting := q.Tasks(0)[0].Waiting; waiting != n {
+		if waiting := d.Status(0)[0].Waiting; waiting != n {
 			t.Errorf("%s: %d tasks wait, want %d", keyFormat, waiting, n)
 		}
 	}

@@ -1,4 +1,4 @@
-package timers
+package tasks
 
 import (
 	"cmp"
@@ -7,10 +7,11 @@ import (
 
 	"github.com/understudy-rpc/understudy/internal/slot"
 	"github.com/understudy-rpc/understudy/internal/tables"
+	"github.com/understudy-rpc/understudy/replica/internal/timers"
 )
 
-// maxTaskLimit exceeds what any process can run, and keeps a share from overflowing.
-const maxTaskLimit = math.MaxInt32 / 4
+// maxLimit exceeds what any process can run, and keeps a share from overflowing.
+const maxLimit = math.MaxInt32 / 4
 
 // A backlog holds the due timers of one task until they get one of its places, and shares those
 // among the roots. The root with the fewest places goes next, unless it holds three quarters of
@@ -28,11 +29,11 @@ type backlog struct {
 	takenByRetries int // a part of taken
 	takenBy        map[root]int
 
-	byRoot tree[*waiter] // all timers, by their roots and then by their times
-	byAge  tree[*waiter] // all timers
+	byRoot timers.Tree[*waiter] // all timers, by their roots and then by their times
+	byAge  timers.Tree[*waiter] // all timers
 
 	// The two lines have the first timer of each root; see goesBefore.
-	firstAttempts, retries tree[*waiter]
+	firstAttempts, retries timers.Tree[*waiter]
 	turns                  uint64 // the last turn that a root has drawn
 }
 
@@ -48,7 +49,7 @@ type root struct {
 type waiter struct {
 	key     string
 	value   []byte
-	dueUs   int64 // of its Item
+	dueUs   int64 // of its timers.Item
 	sinceUs int64 // when it began to wait; before dueUs if it was hastened
 	isRetry bool
 
@@ -57,7 +58,7 @@ type waiter struct {
 	turn  uint64
 }
 
-func newWaiter(item Item) *waiter {
+func newWaiter(item timers.Item) *waiter {
 	isRetry := tables.DecodeTimer(item.Value).GetAttempts() > 0
 	return &waiter{key: item.Key, value: item.Value, dueUs: item.DueUs, isRetry: isRetry}
 }
@@ -88,17 +89,17 @@ func (w *waiter) isOlder(other *waiter) bool {
 
 func newBacklog(limit int) *backlog {
 	return &backlog{
-		limit:   min(limit, maxTaskLimit),
+		limit:   min(limit, maxLimit),
 		takenBy: map[root]int{},
-		byRoot:  newTree((*waiter).isBeforeByRoot),
-		byAge:   newTree((*waiter).isOlder),
+		byRoot:  timers.NewTree((*waiter).isBeforeByRoot),
+		byAge:   timers.NewTree((*waiter).isOlder),
 
-		firstAttempts: newTree((*waiter).goesBefore),
-		retries:       newTree((*waiter).goesBefore),
+		firstAttempts: timers.NewTree((*waiter).goesBefore),
+		retries:       timers.NewTree((*waiter).goesBefore),
 	}
 }
 
-func (b *backlog) lineOf(r root) tree[*waiter] {
+func (b *backlog) lineOf(r root) timers.Tree[*waiter] {
 	if r.isRetry {
 		return b.retries
 	}
@@ -127,7 +128,7 @@ func (b *backlog) first() *waiter {
 }
 
 // add adds a timer that has been waiting since sinceUs.
-func (b *backlog) add(item Item, sinceUs int64) {
+func (b *backlog) add(item timers.Item, sinceUs int64) {
 	w := newWaiter(item)
 	w.sinceUs = sinceUs
 	b.changeRoot(w.root(), func() {
@@ -137,7 +138,7 @@ func (b *backlog) add(item Item, sinceUs int64) {
 }
 
 // remove removes a timer, if b has it.
-func (b *backlog) remove(item Item) {
+func (b *backlog) remove(item timers.Item) {
 	if w, ok := b.byRoot.Get(newWaiter(item)); ok {
 		b.changeRoot(w.root(), func() { b.forget(w) })
 	}

@@ -1,0 +1,101 @@
+package tasks
+
+import (
+	"fmt"
+	"math"
+)
+
+// valid returns an error if the tallies and the indexes of d disagree. It takes linear time.
+func (d *Dispatcher) valid() error {
+	for _, t := range d.tasks {
+		if err := t.valid(); err != nil {
+			return fmt.Errorf("task %q: %w", t.name, err)
+		}
+		if d.phase != dispatching && t.backlog.taken > 0 {
+			return fmt.Errorf("task %q has a call before the interrupted ones are known", t.name)
+		}
+	}
+	return nil
+}
+
+func (t *task) valid() error {
+	callsBy := map[root]int{}
+	for key, c := range t.calls {
+		hasTimer := c.needsOutcome() || c.isQueued()
+		if key != c.Key || !hasTimer {
+			return fmt.Errorf("the key %q has the call of %q, in the state %d", key, c.Key, c.state)
+		}
+		callsBy[c.root]++
+	}
+
+	// Abandoned calls hold places too, but are in no index.
+	for r, calls := range callsBy {
+		if taken := t.backlog.takenBy[r]; calls > taken {
+			return fmt.Errorf("%+v has %d calls in %d places", r, calls, taken)
+		}
+	}
+	if due := len(t.calls) + t.backlog.byAge.Len(); due > t.counts.Pending {
+		return fmt.Errorf("%d timers are due, but only %d are pending", due, t.counts.Pending)
+	}
+
+	if err := t.backlog.validPlaces(); err != nil {
+		return err
+	}
+	return t.backlog.validLines()
+}
+
+// validPlaces checks that taken and takenByRetries are the sums of takenBy.
+func (b *backlog) validPlaces() error {
+	var taken, takenByRetries int
+	for r, places := range b.takenBy {
+		if places <= 0 {
+			return fmt.Errorf("%+v is recorded with %d places", r, places)
+		}
+		taken += places
+		if r.isRetry {
+			takenByRetries += places
+		}
+	}
+
+	if taken != b.taken || takenByRetries != b.takenByRetries {
+		return fmt.Errorf("%d places are taken, %d of them by retries, but the tallies are %d and %d",
+			taken, takenByRetries, b.taken, b.takenByRetries)
+	}
+	return nil
+}
+
+// validLines checks that both indexes have the same timers, and that the lines have exactly the
+// first timer of each root, with that root's number of places.
+func (b *backlog) validLines() error {
+	var waiters []*waiter
+	b.byAge.Ascend(&waiter{sinceUs: math.MinInt64}, func(w *waiter) bool {
+		waiters = append(waiters, w)
+		return true
+	})
+	if len(waiters) != b.byRoot.Len() {
+		return fmt.Errorf("%d timers are sorted by age, and %d by root", len(waiters), b.byRoot.Len())
+	}
+
+	roots := 0
+	for _, w := range waiters {
+		if found, _ := b.byRoot.Get(w); found != w {
+			return fmt.Errorf("%q is not sorted by root", w.key)
+		}
+		if b.firstOf(w.root()) != w {
+			continue
+		}
+
+		roots++
+		if found, _ := b.lineOf(w.root()).Get(w); found != w {
+			return fmt.Errorf("%q is the first of its root, but is in no line", w.key)
+		}
+		if taken := b.takenBy[w.root()]; int(w.taken) != taken {
+			return fmt.Errorf("%q is in line with %d places, but its root has %d", w.key, w.taken, taken)
+		}
+	}
+
+	if inLines := b.firstAttempts.Len() + b.retries.Len(); inLines != roots {
+		return fmt.Errorf("the lines have %d timers for %d roots", inLines, roots)
+	}
+	return nil
+}
