@@ -230,3 +230,11 @@ func ancestor(key string, depth int) (string, bool) {
 	}
 	return key[:max(end, 0)], true
 }
+
+// FirstSegments returns the first n segments of key, or all of key if it has no more.
+func FirstSegments(key string, n int) string {
+	if above, ok := ancestor(key, n); ok {
+		return above
+	}
+	return key
+}

@@ -95,6 +95,10 @@ func timerName(pass *analysis.Pass, e ast.Expr) string {
 	switch calleeName(pass, e) {
 	case rootPackage + ".NewTimer", rootPackage + ".NewLeaseTimer", rootPackage + ".NewTask":
 		return constantString(pass, e.(*ast.CallExpr).Args[0])
+	case taskWithDepth:
+		if method, ok := e.(*ast.CallExpr).Fun.(*ast.SelectorExpr); ok {
+			return timerName(pass, method.X)
+		}
 	}
 	return unknownName
 }

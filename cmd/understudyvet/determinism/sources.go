@@ -18,6 +18,7 @@ const (
 	timerHandle    = "(*" + rootPackage + ".Timer).Handle"
 	taskHandle     = "(*" + rootPackage + ".Task[Q, R]).Handle"
 	taskStart      = "(*" + rootPackage + ".Task[Q, R]).Start"
+	taskWithDepth  = "(*" + rootPackage + ".Task[Q, R]).WithOwnerDepth"
 	sideEffectFunc = rootPackage + ".SideEffect"
 	randFunc       = rootPackage + ".Rand"
 )

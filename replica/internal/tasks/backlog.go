@@ -5,7 +5,6 @@ import (
 	"math"
 	"strings"
 
-	"github.com/understudy-rpc/understudy/internal/slot"
 	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/replica/internal/timers"
 )
@@ -14,33 +13,34 @@ import (
 const maxLimit = math.MaxInt32 / 4
 
 // A backlog holds the due timers of one task until they get one of its places, and shares those
-// among the roots. The root with the fewest places goes next, unless it holds three quarters of
-// what the others leave. A receiver that hangs thus cannot take the last places. Among equal roots,
-// the retries get a quarter of the places, and the first attempts the rest.
+// among the owners. The owner with the fewest places goes next, unless it holds three quarters of
+// what the others leave. A receiver that hangs thus cannot take the last places. Among equal
+// owners, the retries get a quarter of the places, and the first attempts the rest.
 //
-// Each timer may have a root of its own, and format.TimerOverhead must cover its memory. So a root
-// that holds no place is only a position in byRoot.
+// Each timer may have an owner of its own, and format.TimerOverhead must cover its memory. So an
+// owner that holds no place is only a position in byOwner.
 //
-// Hung tasks that each have their own root, or that share one with all tasks, still delay the
+// Hung tasks that each have their own owner, or that share one with all tasks, still delay the
 // others until each has had its first attempt.
 type backlog struct {
 	limit          int
+	depth          int // the number of segments in the name of an owner
 	taken          int // the sum of takenBy
 	takenByRetries int // a part of taken
-	takenBy        map[root]int
+	takenBy        map[owner]int
 
-	byRoot timers.Tree[*waiter] // all timers, by their roots and then by their times
-	byAge  timers.Tree[*waiter] // all timers
+	byOwner timers.Tree[*waiter] // all timers, by their owners and then by their times
+	byAge   timers.Tree[*waiter] // all timers
 
-	// The two lines have the first timer of each root; see goesBefore.
+	// The two lines have the first timer of each owner; see goesBefore.
 	firstAttempts, retries timers.Tree[*waiter]
-	turns                  uint64 // the last turn that a root has drawn
+	turns                  uint64 // the last turn that an owner has drawn
 }
 
-// A root names the timers whose keys have the same first segment, such as a tenant's. Retries are
-// apart, because the tasks of a receiver that hangs need not have a segment of their own. Their
-// retries would then fill all places.
-type root struct {
+// An owner has the timers whose first segments are its name, such as "acme" or "oslo/bakery". Its
+// retries count as another owner, because the tasks of a receiver that hangs need not have a name
+// of their own. Their retries would then fill all places.
+type owner struct {
 	name    string
 	isRetry bool
 }
@@ -48,24 +48,28 @@ type root struct {
 // A waiter is a timer in a backlog.
 type waiter struct {
 	key     string
+	nameLen int // the name of its owner is key[:nameLen]
 	value   []byte
 	dueUs   int64 // of its timers.Item
 	sinceUs int64 // when it began to wait; before dueUs if it was hastened
 	isRetry bool
 
-	// These describe its root, and are valid only while it is in a line.
+	// These describe its owner, and are valid only while it is in a line.
 	taken int32
 	turn  uint64
 }
 
-func newWaiter(item timers.Item) *waiter {
+func (b *backlog) newWaiter(item timers.Item) *waiter {
 	isRetry := tables.DecodeTimer(item.Value).GetAttempts() > 0
-	return &waiter{key: item.Key, value: item.Value, dueUs: item.DueUs, isRetry: isRetry}
+	nameLen := len(tables.FirstSegments(item.Key, b.depth))
+	return &waiter{key: item.Key, nameLen: nameLen, value: item.Value, dueUs: item.DueUs, isRetry: isRetry}
 }
 
-func (w *waiter) root() root { return root{slot.Root(w.key), w.isRetry} }
+func (w *waiter) ownerName() string { return w.key[:w.nameLen] }
 
-// goesBefore prefers the root with fewer places. Equal roots take turns.
+func (w *waiter) owner() owner { return owner{w.ownerName(), w.isRetry} }
+
+// goesBefore prefers the owner with fewer places. Equal owners take turns.
 func (w *waiter) goesBefore(other *waiter) bool {
 	if w.taken != other.taken {
 		return w.taken < other.taken
@@ -73,11 +77,11 @@ func (w *waiter) goesBefore(other *waiter) bool {
 	return w.turn < other.turn
 }
 
-func (w *waiter) isBeforeByRoot(other *waiter) bool {
+func (w *waiter) isBeforeByOwner(other *waiter) bool {
 	if w.isRetry != other.isRetry {
 		return other.isRetry
 	}
-	if order := strings.Compare(slot.Root(w.key), slot.Root(other.key)); order != 0 {
+	if order := strings.Compare(w.ownerName(), other.ownerName()); order != 0 {
 		return order < 0
 	}
 	return cmp.Or(cmp.Compare(w.dueUs, other.dueUs), strings.Compare(w.key, other.key)) < 0
@@ -87,11 +91,12 @@ func (w *waiter) isOlder(other *waiter) bool {
 	return cmp.Or(cmp.Compare(w.sinceUs, other.sinceUs), strings.Compare(w.key, other.key)) < 0
 }
 
-func newBacklog(limit int) *backlog {
+func newBacklog(limit, depth int) *backlog {
 	return &backlog{
 		limit:   min(limit, maxLimit),
-		takenBy: map[root]int{},
-		byRoot:  timers.NewTree((*waiter).isBeforeByRoot),
+		depth:   depth,
+		takenBy: map[owner]int{},
+		byOwner: timers.NewTree((*waiter).isBeforeByOwner),
 		byAge:   timers.NewTree((*waiter).isOlder),
 
 		firstAttempts: timers.NewTree((*waiter).goesBefore),
@@ -99,8 +104,8 @@ func newBacklog(limit int) *backlog {
 	}
 }
 
-func (b *backlog) lineOf(r root) timers.Tree[*waiter] {
-	if r.isRetry {
+func (b *backlog) lineOf(o owner) timers.Tree[*waiter] {
+	if o.isRetry {
 		return b.retries
 	}
 	return b.firstAttempts
@@ -114,7 +119,7 @@ func (b *backlog) first() *waiter {
 		return cmp.Or(attempt, retry)
 	}
 
-	// If each task has a root of its own, all roots are equal. By turns alone, retries that hang
+	// If each task has an owner of its own, all owners are equal. By turns alone, retries that hang
 	// would then fill all places. If retries always went last, a steady load would starve them.
 	order := cmp.Or(
 		cmp.Compare(retry.taken, attempt.taken),
@@ -129,28 +134,28 @@ func (b *backlog) first() *waiter {
 
 // add adds a timer that has been waiting since sinceUs.
 func (b *backlog) add(item timers.Item, sinceUs int64) {
-	w := newWaiter(item)
+	w := b.newWaiter(item)
 	w.sinceUs = sinceUs
-	b.changeRoot(w.root(), func() {
-		b.byRoot.Set(w)
+	b.changeOwner(w.owner(), func() {
+		b.byOwner.Set(w)
 		b.byAge.Set(w)
 	})
 }
 
 // remove removes a timer, if b has it.
 func (b *backlog) remove(item timers.Item) {
-	if w, ok := b.byRoot.Get(newWaiter(item)); ok {
-		b.changeRoot(w.root(), func() { b.forget(w) })
+	if w, ok := b.byOwner.Get(b.newWaiter(item)); ok {
+		b.changeOwner(w.owner(), func() { b.forget(w) })
 	}
 }
 
 func (b *backlog) forget(w *waiter) {
-	b.byRoot.Delete(w)
+	b.byOwner.Delete(w)
 	b.byAge.Delete(w)
 }
 
 // mayStart reports whether the first timer may take a place. If it may not, no other may, because
-// its root has the fewest.
+// its owner has the fewest.
 func (b *backlog) mayStart() bool {
 	first := b.first()
 	if first == nil || b.taken >= b.limit {
@@ -160,57 +165,57 @@ func (b *backlog) mayStart() bool {
 	return b.isFirstWithin(b.limit - takenByOthers)
 }
 
-// isFirstWithin reports whether there is a first timer, and its root holds less than its share of
+// isFirstWithin reports whether there is a first timer, and its owner holds less than its share of
 // the given places. As in admission.Usage.Share, that is three quarters of them.
 func (b *backlog) isFirstWithin(places int) bool {
 	first := b.first()
 	return first != nil && int(first.taken) < max(places*3/4, 1)
 }
 
-// takeFirst removes the first timer, which must exist, and gives its root a place.
+// takeFirst removes the first timer, which must exist, and gives its owner a place.
 func (b *backlog) takeFirst() *waiter {
 	w := b.first()
-	b.changeRoot(w.root(), func() {
+	b.changeOwner(w.owner(), func() {
 		b.forget(w)
-		b.addPlaces(w.root(), 1)
+		b.addPlaces(w.owner(), 1)
 	})
 	return w
 }
 
-// release frees a place of r.
-func (b *backlog) release(r root) {
-	b.changeRoot(r, func() { b.addPlaces(r, -1) })
+// release frees a place of o.
+func (b *backlog) release(o owner) {
+	b.changeOwner(o, func() { b.addPlaces(o, -1) })
 }
 
-func (b *backlog) addPlaces(r root, delta int) {
+func (b *backlog) addPlaces(o owner, delta int) {
 	b.taken += delta
-	if r.isRetry {
+	if o.isRetry {
 		b.takenByRetries += delta
 	}
 
-	b.takenBy[r] += delta
-	if b.takenBy[r] == 0 {
-		delete(b.takenBy, r)
+	b.takenBy[o] += delta
+	if b.takenBy[o] == 0 {
+		delete(b.takenBy, o)
 	}
 }
 
-// changeRoot calls change, which may change the timers or the places of r, and updates its line.
-func (b *backlog) changeRoot(r root, change func()) {
-	before := b.firstOf(r)
+// changeOwner calls change, which may change the timers or the places of o, and updates its line.
+func (b *backlog) changeOwner(o owner, change func()) {
+	before := b.firstOf(o)
 	if before != nil {
-		b.lineOf(r).Delete(before)
+		b.lineOf(o).Delete(before)
 	}
 
 	change()
 
-	first := b.firstOf(r)
+	first := b.firstOf(o)
 	if first == nil {
 		return
 	}
 
-	// A root goes to the end of the line whenever it takes or frees a place. Otherwise it keeps its
-	// turn, or a root that keeps adding timers would never reach the front.
-	taken := int32(b.takenBy[r])
+	// An owner goes to the end of the line whenever it takes or frees a place. Otherwise it keeps
+	// its turn, or an owner that keeps adding timers would never reach the front.
+	taken := int32(b.takenBy[o])
 	if before != nil && before.taken == taken {
 		first.turn = before.turn
 	} else {
@@ -218,13 +223,14 @@ func (b *backlog) changeRoot(r root, change func()) {
 		first.turn = b.turns
 	}
 	first.taken = taken
-	b.lineOf(r).Set(first)
+	b.lineOf(o).Set(first)
 }
 
-// firstOf returns the earliest timer of r, or nil if it has none.
-func (b *backlog) firstOf(r root) (first *waiter) {
-	b.byRoot.Ascend(&waiter{key: r.name, isRetry: r.isRetry, dueUs: math.MinInt64}, func(w *waiter) bool {
-		if w.root() == r {
+// firstOf returns the earliest timer of o, or nil if it has none.
+func (b *backlog) firstOf(o owner) (first *waiter) {
+	start := &waiter{key: o.name, nameLen: len(o.name), isRetry: o.isRetry, dueUs: math.MinInt64}
+	b.byOwner.Ascend(start, func(w *waiter) bool {
+		if w.owner() == o {
 			first = w
 		}
 		return false

@@ -19,7 +19,7 @@ type Call struct {
 
 	state    callState
 	task     *task
-	root     root
+	owner    owner
 	sinceUs  int64  // when the timer began to wait
 	withdraw func() // takes the timer out of the queue; valid in the states overrun and submitted
 }
@@ -65,7 +65,7 @@ func (d *Dispatcher) StartCall() *Call {
 func (t *task) startCall() *Call {
 	w := t.backlog.takeFirst()
 	row := tables.Row{Table: t.table, Key: w.key, Value: w.value}
-	c := &Call{Row: row, state: running, task: t, root: w.root(), sinceUs: w.sinceUs}
+	c := &Call{Row: row, state: running, task: t, owner: w.owner(), sinceUs: w.sinceUs}
 	t.calls[w.key] = c
 
 	c.WasInterrupted = t.interrupted[w.key]
@@ -131,7 +131,7 @@ func (c *Call) dropTimer() {
 
 func (c *Call) release() {
 	c.state = released
-	c.task.backlog.release(c.root)
+	c.task.backlog.release(c.owner)
 }
 
 // HasCalls reports whether a call has started whose outcome the log still needs.

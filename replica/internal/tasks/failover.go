@@ -49,8 +49,8 @@ func (d *Dispatcher) failInterrupted() {
 	}
 	d.phase = dispatching
 
-	// The turns of the roots were lost with the former primary. With a limit of 1, for example, its
-	// call may have been the first of any root. So a small limit does not bound the number.
+	// The turns of the owners were lost with the former primary. With a limit of 1, for example,
+	// its call may have been the first of any owner. So a small limit does not bound the number.
 	outcome := &tables.TaskOutcome{Err: errInterrupted}
 	for _, t := range d.tasks {
 		t.interrupted = map[string]bool{}

@@ -19,7 +19,7 @@ import (
 // A modelTimer is what the model knows about the row of a task's timer.
 type modelTimer struct {
 	timers.Item
-	root    root
+	owner   owner
 	state   modelState
 	sinceUs int64
 }
@@ -47,23 +47,25 @@ type taskModel struct {
 	random *rand.Rand
 	d      *Dispatcher
 	limit  int
-	roots  int
+	depth  int
+	owners int
 
 	nowUs      int64
 	timers     map[string]*modelTimer // by key
 	calls      []*modelCall           // those that hold a place
 	unfinished []*modelCall           // those that await FinishCall, with or without a place
-	line       []root                 // the roots with waiting timers, in the order of their turns
+	line       []owner                // the owners with waiting timers, in the order of their turns
 }
 
 func TestTasksFollowTheModel(t *testing.T) {
 	for seed := range uint64(200) {
 		random := rand.New(rand.NewPCG(seed, 0))
 		limit := 1 + random.IntN(12)
+		depth := 1 + int(seed%3)
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			m := &taskModel{
-				t: t, random: random, d: newDispatcher(limit), limit: limit, roots: 1 + random.IntN(8),
-				timers: map[string]*modelTimer{},
+				t: t, random: random, d: newDispatcherWithDepth(limit, depth), limit: limit, depth: depth,
+				owners: 1 + random.IntN(8), timers: map[string]*modelTimer{},
 			}
 			steps := []func(){
 				m.set, m.set, m.set, m.delete, m.hasten, m.advance, m.advance, m.start, m.start, m.start,
@@ -84,7 +86,7 @@ func TestTasksFollowTheModel(t *testing.T) {
 			task := m.d.tasks[0]
 			b := task.backlog
 			inLines := b.firstAttempts.Len() + b.retries.Len()
-			if left := len(task.calls) + len(b.takenBy) + b.byRoot.Len() + inLines; left > 0 {
+			if left := len(task.calls) + len(b.takenBy) + b.byOwner.Len() + inLines; left > 0 {
 				t.Errorf("%d entries remain", left)
 			}
 		})
@@ -104,32 +106,32 @@ func (m *taskModel) inState(state modelState) (found []*modelTimer) {
 	return found
 }
 
-func (m *taskModel) takenBy(r root) (n int) {
+func (m *taskModel) takenBy(o owner) (n int) {
 	for _, c := range m.calls {
-		if c.timer.root == r {
+		if c.timer.owner == o {
 			n++
 		}
 	}
 	return n
 }
 
-func (m *taskModel) firstOf(r root) *modelTimer {
+func (m *taskModel) firstOf(o owner) *modelTimer {
 	for _, timer := range m.inState(waiting) {
-		if timer.root == r {
+		if timer.owner == o {
 			return timer
 		}
 	}
 	return nil
 }
 
-// updateLine makes r join or leave the line. With toEnd, r also loses its turn.
-func (m *taskModel) updateLine(r root, toEnd bool) {
-	isWaiting := m.firstOf(r) != nil
+// updateLine makes o join or leave the line. With toEnd, o also loses its turn.
+func (m *taskModel) updateLine(o owner, toEnd bool) {
+	isWaiting := m.firstOf(o) != nil
 	if toEnd || !isWaiting {
-		m.line = slices.DeleteFunc(m.line, func(other root) bool { return other == r })
+		m.line = slices.DeleteFunc(m.line, func(other owner) bool { return other == o })
 	}
-	if isWaiting && !slices.Contains(m.line, r) {
-		m.line = append(m.line, r)
+	if isWaiting && !slices.Contains(m.line, o) {
+		m.line = append(m.line, o)
 	}
 }
 
@@ -138,27 +140,37 @@ func (m *taskModel) forget(timer *modelTimer) {
 	if timer != nil && timer.state != gone {
 		timer.state = gone
 		delete(m.timers, timer.Key)
-		m.updateLine(timer.root, false)
+		m.updateLine(timer.owner, false)
 	}
 
 	for i, c := range m.calls { // a step frees at most one
 		if c.hasReturned && c.timer.state == gone {
 			m.calls = slices.Delete(m.calls, i, i+1)
-			m.updateLine(c.timer.root, true)
+			m.updateLine(c.timer.owner, true)
 			return
 		}
 	}
 }
 
-func (m *taskModel) randomKey() (rootName, key string) {
-	// "a", "a-" and "a--" sort differently as roots than their keys do.
-	rootName = "a" + strings.Repeat("-", m.random.IntN(m.roots))
-	return rootName, fmt.Sprint(rootName, "/", m.random.IntN(10))
+func (m *taskModel) randomKey() (ownerName, key string) {
+	// "a", "a-" and "a--" sort differently as owners than their keys do.
+	name := "a" + strings.Repeat("-", m.random.IntN(m.owners))
+	ownerName = strings.Repeat("city/", m.depth-1) + name
+
+	// A key without further segments is the name of its owner, even if it is shorter than the
+	// depth.
+	switch m.random.IntN(20) {
+	case 0:
+		return ownerName, ownerName
+	case 1:
+		return name, name
+	}
+	return ownerName, fmt.Sprint(ownerName, "/", m.random.IntN(10))
 }
 
 // set writes a timer, as a start, a failed attempt or the arrival of a slot does.
 func (m *taskModel) set() {
-	rootName, key := m.randomKey()
+	ownerName, key := m.randomKey()
 	value := &pb.Timer{
 		SetUs: m.nowUs, DueUs: m.nowUs + m.random.Int64N(20), Attempts: m.random.Uint32N(2),
 		Keys: [][]byte{[]byte(key)},
@@ -171,7 +183,7 @@ func (m *taskModel) set() {
 	}
 
 	m.d.Apply(change)
-	m.timers[key] = &modelTimer{Item: timers.NewItem(row, value), root: root{rootName, value.GetAttempts() > 0}}
+	m.timers[key] = &modelTimer{Item: timers.NewItem(row, value), owner: owner{ownerName, value.GetAttempts() > 0}}
 }
 
 func (m *taskModel) delete() {
@@ -184,7 +196,7 @@ func (m *taskModel) delete() {
 func (m *taskModel) markWaiting(timer *modelTimer) {
 	timer.state = waiting
 	timer.sinceUs = min(timer.DueUs, m.nowUs)
-	m.updateLine(timer.root, false)
+	m.updateLine(timer.owner, false)
 }
 
 func (m *taskModel) hasten() {
@@ -215,23 +227,23 @@ func (m *taskModel) advance() {
 
 // next returns the timer that must start next, or nil if none may.
 func (m *taskModel) next() *modelTimer {
-	// A retry counts as three first attempts. Among equal roots, the lighter kind goes next.
+	// A retry counts as three first attempts. Among equal owners, the lighter kind goes next.
 	weight := map[bool]int{} // by isRetry
 	for _, c := range m.calls {
-		weight[c.timer.root.isRetry]++
+		weight[c.timer.owner.isRetry]++
 	}
 	weight[true] *= 3
 
 	line := slices.Clone(m.line)
-	slices.SortStableFunc(line, func(a, b root) int {
+	slices.SortStableFunc(line, func(a, b owner) int {
 		return cmp.Or(m.takenBy(a)-m.takenBy(b), weight[a.isRetry]-weight[b.isRetry])
 	})
 
-	for _, r := range line {
-		leftByOthers := m.limit - (len(m.calls) - m.takenBy(r))
-		isWithinShare := m.takenBy(r) == 0 || 4*(m.takenBy(r)+1) <= 3*leftByOthers
+	for _, o := range line {
+		leftByOthers := m.limit - (len(m.calls) - m.takenBy(o))
+		isWithinShare := m.takenBy(o) == 0 || 4*(m.takenBy(o)+1) <= 3*leftByOthers
 		if isWithinShare && len(m.calls) < m.limit {
-			return m.firstOf(r)
+			return m.firstOf(o)
 		}
 	}
 	return nil
@@ -251,7 +263,7 @@ func (m *taskModel) start() {
 	c := &modelCall{Call: got, timer: want}
 	m.calls = append(m.calls, c)
 	m.unfinished = append(m.unfinished, c)
-	m.updateLine(want.root, true)
+	m.updateLine(want.owner, true)
 }
 
 func (m *taskModel) randomCall() *modelCall {
@@ -319,10 +331,10 @@ func (m *taskModel) check() {
 	want := Status{Name: "task", Running: len(m.calls)}
 	hasCalls := false
 	for _, timer := range m.timers {
-		if timer.root.isRetry {
+		if timer.owner.isRetry {
 			want.Retrying++
 		}
-		if timer.state == sleeping && timer.root.isRetry {
+		if timer.state == sleeping && timer.owner.isRetry {
 			due := time.UnixMicro(timers.NewItem(timer.Row, tables.DecodeTimer(timer.Value)).DueUs).UTC()
 			if want.NextRetryAt.IsZero() || due.Before(want.NextRetryAt) {
 				want.NextRetryAt = due

@@ -20,8 +20,12 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/timers"
 )
 
-// defaultLimit is the number of places of a task that has no limit of its own.
-const defaultLimit = 100
+const (
+	// defaultLimit is the number of places of a task that has no limit of its own.
+	defaultLimit = 100
+	// defaultDepth is the number of segments that name an owner, unless the task has another.
+	defaultDepth = 1
+)
 
 // A Dispatcher is a primary's index of the timers of its tasks. It learns of changes late, so the
 // primary must compare a call with its row. It is not safe for concurrent use, and the lock that
@@ -51,9 +55,11 @@ type task struct {
 func NewDispatcher(catalog *tables.Catalog, limits map[string]int, queue *timers.Queue) *Dispatcher {
 	d := &Dispatcher{queue: queue, future: timers.NewTree(timers.IsEarlier)}
 	for _, name := range catalog.TaskNames() {
+		table := tables.TimerTable(name)
+		depth := cmp.Or(catalog.TaskOf(table).OwnerDepth, defaultDepth)
 		limit := cmp.Or(limits[name], defaultLimit)
 		d.tasks = append(d.tasks, &task{
-			name: name, table: tables.TimerTable(name), backlog: newBacklog(limit), calls: map[string]*Call{},
+			name: name, table: table, backlog: newBacklog(limit, depth), calls: map[string]*Call{},
 		})
 	}
 	return d

@@ -15,9 +15,11 @@ import (
 )
 
 // newDispatcher returns a dispatcher with one task. A limit of 0 selects the default.
-func newDispatcher(limit int) *Dispatcher {
+func newDispatcher(limit int) *Dispatcher { return newDispatcherWithDepth(limit, 0) }
+
+func newDispatcherWithDepth(limit, depth int) *Dispatcher {
 	catalog := tables.NewCatalog()
-	catalog.AddTask(&tables.Task{Name: "task"})
+	catalog.AddTask(&tables.Task{Name: "task", OwnerDepth: depth})
 	queue := timers.NewQueue(tables.New(catalog), timers.WindowLimits{})
 	return NewDispatcher(catalog, map[string]int{"task": limit}, queue)
 }
@@ -162,7 +164,7 @@ func TestRemovedTaskFreesItsPlace(t *testing.T) {
 	}
 }
 
-func TestRootGetsThreeQuartersOfWhatTheOthersLeave(t *testing.T) {
+func TestOwnerGetsThreeQuartersOfWhatTheOthersLeave(t *testing.T) {
 	for limit, want := range map[int][]int{
 		0:           {75, 18, 5, 1, 1, 0},
 		1:           {1, 0},
@@ -171,18 +173,42 @@ func TestRootGetsThreeQuartersOfWhatTheOthersLeave(t *testing.T) {
 	} {
 		d := newDispatcher(limit)
 		var got []int
-		for root := range want {
-			addDue(d, taskRows(fmt.Sprint(root, "/%d"), 200, 1)...)
+		for owner := range want {
+			addDue(d, taskRows(fmt.Sprint(owner, "/%d"), 200, 1)...)
 			got = append(got, len(startCalls(d)))
 		}
 		if !slices.Equal(got, want) {
-			t.Errorf("at the limit %d, successive roots get %d places, want %d", limit, got, want)
+			t.Errorf("at the limit %d, successive owners get %d places, want %d", limit, got, want)
 		}
 	}
 }
 
-// Each task has a root of its own, and each that ends is replaced by another of its kind. So first
-// attempts and retries are both waiting at all times.
+func TestDepthSelectsTheOwner(t *testing.T) {
+	for name, c := range map[string]struct {
+		depth   int
+		formats []string
+		want    []int
+	}{
+		"the default":      {0, []string{"oslo/a/%d", "oslo/b/%d", "rome/a/%d"}, []int{75, 0, 18}},
+		"two segments":     {2, []string{"oslo/a/%d", "oslo/b/%d", "rome/a/%d"}, []int{75, 18, 5}},
+		"further segments": {2, []string{"oslo/a/x/%d", "oslo/a/y/%d", "oslo/ab/%d"}, []int{75, 0, 18}},
+		"as many segments": {2, []string{"oslo/%d"}, []int{100}},
+		"fewer segments":   {3, []string{"oslo/%d"}, []int{100}},
+	} {
+		d := newDispatcherWithDepth(0, c.depth)
+		var got []int
+		for _, keyFormat := range c.formats {
+			addDue(d, taskRows(keyFormat, 200, 1)...)
+			got = append(got, len(startCalls(d)))
+		}
+		if !slices.Equal(got, c.want) {
+			t.Errorf("%s: successive batches get %d places, want %d", name, got, c.want)
+		}
+	}
+}
+
+// Each task has an owner of its own, and each that ends is replaced by another of its kind. So
+// first attempts and retries are both waiting at all times.
 func TestSteadyLoadStarvesNeitherRetriesNorFirstAttempts(t *testing.T) {
 	for limit, wantPercent := range map[int]int{1: 50, 2: 50, 20: 25, 100: 25} {
 		d := newDispatcher(limit)
@@ -212,8 +238,8 @@ func TestSteadyLoadStarvesNeitherRetriesNorFirstAttempts(t *testing.T) {
 			running = running[1:]
 
 			finish(d, oldest, nil)
-			add(oldest.root.isRetry)
-			if oldest.root.isRetry {
+			add(oldest.owner.isRetry)
+			if oldest.owner.isRetry {
 				retries++
 			}
 		}
@@ -234,9 +260,9 @@ func TestFailoverFailsTheTasksThatMayHaveBeenRunning(t *testing.T) {
 		failed int
 		among  string
 	}{
-		"one root":   {0, taskRows("a/%03d", 500, 1), 75, "a/074"},
-		"many roots": {0, taskRows("%03d", 500, 1), 100, "099"},
-		"behind the backlog of another root": {
+		"one owner":   {0, taskRows("a/%03d", 500, 1), 75, "a/074"},
+		"many owners": {0, taskRows("%03d", 500, 1), 100, "099"},
+		"behind the backlog of another owner": {
 			0, slices.Concat(taskRows("a/%d", 500, 1), taskRows("b/%d", 1, 99)), 76, "b/0"},
 		"with a limit of 1": {
 			1, slices.Concat(taskRows("a/%d", 500, 1), taskRows("b/%d", 9, 99)), 2, "b/0"},
@@ -310,7 +336,7 @@ func TestInterruptedCallWaitsOnlyForASpareThatMayCome(t *testing.T) {
 	}
 }
 
-// Each task has a root of its own, which is the most expensive case.
+// Each task has an owner of its own, which is the most expensive case.
 func TestChargeCoversTheHeapOfAPendingTask(t *testing.T) {
 	const n = 20_000
 	const nowUs = 1_800_000_000_000_000

@@ -19,19 +19,19 @@ func (d *Dispatcher) valid() error {
 }
 
 func (t *task) valid() error {
-	callsBy := map[root]int{}
+	callsBy := map[owner]int{}
 	for key, c := range t.calls {
 		hasTimer := c.needsOutcome() || c.isQueued()
 		if key != c.Key || !hasTimer {
 			return fmt.Errorf("the key %q has the call of %q, in the state %d", key, c.Key, c.state)
 		}
-		callsBy[c.root]++
+		callsBy[c.owner]++
 	}
 
 	// Abandoned calls hold places too, but are in no index.
-	for r, calls := range callsBy {
-		if taken := t.backlog.takenBy[r]; calls > taken {
-			return fmt.Errorf("%+v has %d calls in %d places", r, calls, taken)
+	for o, calls := range callsBy {
+		if taken := t.backlog.takenBy[o]; calls > taken {
+			return fmt.Errorf("%+v has %d calls in %d places", o, calls, taken)
 		}
 	}
 	if due := len(t.calls) + t.backlog.byAge.Len(); due > t.counts.Pending {
@@ -47,12 +47,12 @@ func (t *task) valid() error {
 // validPlaces checks that taken and takenByRetries are the sums of takenBy.
 func (b *backlog) validPlaces() error {
 	var taken, takenByRetries int
-	for r, places := range b.takenBy {
+	for o, places := range b.takenBy {
 		if places <= 0 {
-			return fmt.Errorf("%+v is recorded with %d places", r, places)
+			return fmt.Errorf("%+v is recorded with %d places", o, places)
 		}
 		taken += places
-		if r.isRetry {
+		if o.isRetry {
 			takenByRetries += places
 		}
 	}
@@ -65,37 +65,37 @@ func (b *backlog) validPlaces() error {
 }
 
 // validLines checks that both indexes have the same timers, and that the lines have exactly the
-// first timer of each root, with that root's number of places.
+// first timer of each owner, with that owner's number of places.
 func (b *backlog) validLines() error {
 	var waiters []*waiter
 	b.byAge.Ascend(&waiter{sinceUs: math.MinInt64}, func(w *waiter) bool {
 		waiters = append(waiters, w)
 		return true
 	})
-	if len(waiters) != b.byRoot.Len() {
-		return fmt.Errorf("%d timers are sorted by age, and %d by root", len(waiters), b.byRoot.Len())
+	if len(waiters) != b.byOwner.Len() {
+		return fmt.Errorf("%d timers are sorted by age, and %d by owner", len(waiters), b.byOwner.Len())
 	}
 
-	roots := 0
+	owners := 0
 	for _, w := range waiters {
-		if found, _ := b.byRoot.Get(w); found != w {
-			return fmt.Errorf("%q is not sorted by root", w.key)
+		if found, _ := b.byOwner.Get(w); found != w {
+			return fmt.Errorf("%q is not sorted by owner", w.key)
 		}
-		if b.firstOf(w.root()) != w {
+		if b.firstOf(w.owner()) != w {
 			continue
 		}
 
-		roots++
-		if found, _ := b.lineOf(w.root()).Get(w); found != w {
-			return fmt.Errorf("%q is the first of its root, but is in no line", w.key)
+		owners++
+		if found, _ := b.lineOf(w.owner()).Get(w); found != w {
+			return fmt.Errorf("%q is the first of its owner, but is in no line", w.key)
 		}
-		if taken := b.takenBy[w.root()]; int(w.taken) != taken {
-			return fmt.Errorf("%q is in line with %d places, but its root has %d", w.key, w.taken, taken)
+		if taken := b.takenBy[w.owner()]; int(w.taken) != taken {
+			return fmt.Errorf("%q is in line with %d places, but its owner has %d", w.key, w.taken, taken)
 		}
 	}
 
-	if inLines := b.firstAttempts.Len() + b.retries.Len(); inLines != roots {
-		return fmt.Errorf("the lines have %d timers for %d roots", inLines, roots)
+	if inLines := b.firstAttempts.Len() + b.retries.Len(); inLines != owners {
+		return fmt.Errorf("the lines have %d timers for %d owners", inLines, owners)
 	}
 	return nil
 }
