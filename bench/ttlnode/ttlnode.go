@@ -1,7 +1,4 @@
 // Package ttlnode implements the replicas on which the collections benchmark measures TTLs.
-//
-// The benchmark copies this directory into the base revision and builds it there too, so it may use
-// only what both revisions have.
 package ttlnode
 
 import (
@@ -23,6 +20,7 @@ import (
 	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/bench/control"
 	"github.com/understudy-rpc/understudy/bench/internal/cli"
+	"github.com/understudy-rpc/understudy/bench/internal/stats"
 	"github.com/understudy-rpc/understudy/bench/jobs"
 	"github.com/understudy-rpc/understudy/bench/meter"
 	"github.com/understudy-rpc/understudy/interceptor"
@@ -38,8 +36,7 @@ const Name = "ttl-node"
 // The methods take a jobs.Timers, and return a jobs.Reply. Each writes the first Count keys of the
 // queue. Their TTLs end within a second after the given time.
 const (
-	Put         = "/bench.TTLs/Put"         // rows of 100 bytes without a TTL
-	PutExpiring = "/bench.TTLs/PutExpiring" // the same with a TTL
+	PutExpiring = "/bench.TTLs/PutExpiring" // rows of 100 bytes with a TTL
 	EndTasks    = "/bench.TTLs/EndTasks"    // what ended tasks leave, without the time that their attempts take
 	StartTasks  = "/bench.TTLs/StartTasks"  // tasks that each send a request to the provider
 )
@@ -52,9 +49,6 @@ var (
 	payout   = understudy.NewTask[*jobs.Reply, *jobs.Reply](taskName, 48*time.Hour)
 
 	service = testservice.Describe("bench.TTLs",
-		newMethod("Put", func(ctx context.Context, key understudy.Path, _ time.Duration) {
-			sessions.Put(ctx, key, session)
-		}),
 		newMethod("PutExpiring", func(ctx context.Context, key understudy.Path, term time.Duration) {
 			sessions.Put(ctx, key, session, understudy.TTL(term))
 		}),

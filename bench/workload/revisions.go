@@ -177,14 +177,9 @@ func parseRevisions(args []string, errOut io.Writer) (revisionsConfig, error) {
 	return cfg, err
 }
 
-// buildBoth builds the bench binaries of commit and of the working tree in dir, with the same
-// flags.
-func buildBoth(ctx context.Context, dir, commit string) (programs [2]string, err error) {
-	return buildPackage(ctx, dir, commit, ".")
-}
-
-// buildSystems is like buildBoth. If commit lacks one of the named systems, it gets package system
-// from the working tree, which must then compile with that commit's library.
+// buildSystems builds the bench binaries of commit and of the working tree in dir. If commit lacks
+// one of the named systems, it gets package system from the working tree, which must then compile
+// with that commit's library.
 func buildSystems(ctx context.Context, dir, commit string, names []string) (programs [2]string, err error) {
 	for _, name := range names {
 		_, err := output(ctx, ".", "git", "grep", "--quiet", "--fixed-strings", strconv.Quote(name), commit, "--",
@@ -193,12 +188,12 @@ func buildSystems(ctx context.Context, dir, commit string, names []string) (prog
 			return buildPackage(ctx, dir, commit, ".", "system")
 		}
 	}
-	return buildBoth(ctx, dir, commit)
+	return buildPackage(ctx, dir, commit, ".")
 }
 
-// buildPackage is like buildBoth for the main package in any directory, relative to this module. It
-// first copies the shared directories of the module from the working tree to the commit, which may
-// lack them.
+// buildPackage builds a main package of commit and of the working tree in dir, with the same flags.
+// pkg is relative to this module. It first copies the shared directories of the module from the
+// working tree to the commit, which may lack them.
 func buildPackage(ctx context.Context, dir, commit, pkg string, shared ...string) (programs [2]string, err error) {
 	top, err := output(ctx, ".", "git", "rev-parse", "--show-toplevel")
 	if err != nil {

@@ -31,17 +31,12 @@ import (
 //   - cpu_us in place of cpu_x_etcd: That CPU time in µs. The prefix etcd_ marks etcd's.
 //   - put_pause_ms, etcd_put_pause_ms: The time from kill -9 of the leader until a later put
 //     succeeds. A put starts every 5 ms.
-//
-// To compare the gets with another revision, build variants there, and pass it as -base-program. It
-// joins the same rounds, and its figures have base in place of etcd.
 func Stock(args []string, out, errOut io.Writer) error {
 	c := &etcdComparison{out: out, progress: errOut}
 	err := cli.Parse("stock", args, errOut, func(f *flag.FlagSet) {
 		f.IntVar(&c.rounds, "rounds", 7, "number of measurement windows per system")
 		f.DurationVar(&c.window, "window", 600*time.Millisecond, "duration of one measurement window")
 		f.IntVar(&c.kills, "kills", 7, "number of failovers per system; 0 skips them")
-		f.StringVar(&c.baseProgram, "base-program", "",
-			"another `binary` of test/compat/etcdapi/cmd/variants, with which to compare the gets")
 	}, func() error {
 		return cli.ErrorIf(c.rounds < 1 || c.window <= 0 || c.kills < 0,
 			"-rounds and -window must be positive, and -kills must not be negative")

@@ -18,10 +18,9 @@ import (
 
 // etcdComparison measures the service in test/compat/etcdapi beside etcd, with etcd's own client.
 type etcdComparison struct {
-	rounds      int
-	window      time.Duration
-	kills       int
-	baseProgram string // another build of the service; optional
+	rounds int
+	window time.Duration
+	kills  int
 
 	out, progress io.Writer
 	dir           string // holds the programs and their data
@@ -29,9 +28,8 @@ type etcdComparison struct {
 
 // An etcdFigure is the CPU time of one load.
 type etcdFigure struct {
-	name     string
-	load     etcdLoad
-	withBase bool // whether the base program runs the load too
+	name string
+	load etcdLoad
 }
 
 // etcdVariants lists the figures for each variant of test/compat/etcdapi/cmd/variants.
@@ -39,9 +37,9 @@ var etcdVariants = []struct {
 	name    string
 	figures []etcdFigure
 }{
-	{"auth", []etcdFigure{{"auth_get", loadGets, true}}},
-	{"keyed", []etcdFigure{{"keyed_get", loadGetsBesideWrites, true}}},
-	{"plain", []etcdFigure{{"get", loadGets, true}, {"put", loadPuts, false}, {"event", loadEvents, false}}},
+	{"auth", []etcdFigure{{"auth_get", loadGets}}},
+	{"keyed", []etcdFigure{{"keyed_get", loadGetsBesideWrites}}},
+	{"plain", []etcdFigure{{"get", loadGets}, {"put", loadPuts}, {"event", loadEvents}}},
 }
 
 func (c *etcdComparison) etcdProgram() string   { return filepath.Join(c.dir, "etcd") }
@@ -88,12 +86,13 @@ func (c *etcdComparison) build(ctx context.Context) error {
 	return errors.Join(etcdErr, serverErr)
 }
 
-func (c *etcdComparison) startGroup(ctx context.Context, name, program, variant string) (*etcdTarget, error) {
+func (c *etcdComparison) startGroup(ctx context.Context, variant string) (*etcdTarget, error) {
+	const name = "understudy"
 	dir, err := os.MkdirTemp(c.dir, name)
 	if err != nil {
 		return nil, err
 	}
-	cluster, err := etcdcluster.StartGroup(ctx, dir, c.etcdProgram(), program, variant)
+	cluster, err := etcdcluster.StartGroup(ctx, dir, c.etcdProgram(), c.serverProgram(), variant)
 	if err != nil {
 		return nil, err
 	}
@@ -103,39 +102,24 @@ func (c *etcdComparison) startGroup(ctx context.Context, name, program, variant 
 func (c *etcdComparison) measureVariant(
 	ctx context.Context, etcd *etcdTarget, variant string, figures []etcdFigure,
 ) error {
-	group, err := c.startGroup(ctx, "understudy", c.serverProgram(), variant)
+	group, err := c.startGroup(ctx, variant)
 	if err != nil {
 		return err
 	}
 	defer group.stop()
 
-	var base *etcdTarget
-	if c.baseProgram != "" {
-		base, err = c.startGroup(ctx, "base", c.baseProgram, variant)
-		if err != nil {
-			return err
-		}
-		defer base.stop()
-	}
-
 	for _, figure := range figures {
-		others := []*etcdTarget{etcd}
-		if base != nil && figure.withBase {
-			others = append(others, base)
-		}
-		if err := c.measureFigure(ctx, figure, group, others); err != nil {
+		if err := c.measureFigure(ctx, figure, group, etcd); err != nil {
 			return fmt.Errorf("%s: %w", figure.name, err)
 		}
 	}
 	return nil
 }
 
-// measureFigure prints the group's CPU time per operation, and its ratio to that of each other
-// target in the same round.
-func (c *etcdComparison) measureFigure(
-	ctx context.Context, f etcdFigure, group *etcdTarget, others []*etcdTarget,
-) error {
-	targets := append([]*etcdTarget{group}, others...)
+// measureFigure prints the CPU time per operation of the group and of etcd, and the median of their
+// ratios within a round.
+func (c *etcdComparison) measureFigure(ctx context.Context, f etcdFigure, group, etcd *etcdTarget) error {
+	targets := []*etcdTarget{group, etcd}
 	costs := make(map[*etcdTarget][]float64)
 	for round := range 1 + c.rounds {
 		for _, target := range targets {
@@ -150,20 +134,18 @@ func (c *etcdComparison) measureFigure(
 		slices.Reverse(targets)
 	}
 
-	for _, other := range others {
-		var ratios []float64
-		for round, cost := range costs[group] {
-			ratios = append(ratios, cost/costs[other][round])
-		}
-		printMedian(c.out, f.name+"_cpu_x_"+other.name, ratios)
-		fmt.Fprintf(c.out, "%s_%s_cpu_us=%.1f\n", other.name, f.name, stats.Median(costs[other]))
+	var ratios []float64
+	for round, cost := range costs[group] {
+		ratios = append(ratios, cost/costs[etcd][round])
 	}
+	printMedian(c.out, f.name+"_cpu_x_etcd", ratios)
+	fmt.Fprintf(c.out, "etcd_%s_cpu_us=%.1f\n", f.name, stats.Median(costs[etcd]))
 	fmt.Fprintf(c.out, "%s_cpu_us=%.1f\n", f.name, stats.Median(costs[group]))
 	return nil
 }
 
 func (c *etcdComparison) measurePauses(ctx context.Context, etcd *etcdTarget) error {
-	group, err := c.startGroup(ctx, "understudy", c.serverProgram(), "plain")
+	group, err := c.startGroup(ctx, "plain")
 	if err != nil {
 		return err
 	}
