@@ -1,11 +1,9 @@
 package fleetnode
 
 import (
-	"crypto/tls"
 	"crypto/x509"
 	"crypto/x509/pkix"
 	"fmt"
-	"os"
 	"path/filepath"
 
 	"github.com/understudy-rpc/understudy/internal/testutil/testcert"
@@ -14,7 +12,8 @@ import (
 // ClientTLSDir returns the directory below dir that has the certificate of client n.
 func ClientTLSDir(dir string, n int) string { return filepath.Join(dir, fmt.Sprint("client-tls-", n)) }
 
-func replicaTLSDir(dir string) string { return filepath.Join(dir, "replica-tls") }
+// ReplicaTLSDir is the subdirectory that has the certificate of the replicas.
+const ReplicaTLSDir = "replica-tls"
 
 // IssueCertificates creates a CA, a certificate for the group's replicas, and one for each client,
 // below dir. As in production, each client is thus its own principal, and each handshake verifies
@@ -30,21 +29,5 @@ func IssueCertificates(dir, group string, clients int) error {
 
 	ofReplica := testcert.Template("replica", group)
 	ofReplica.Subject.CommonName = group
-	return ca.Sign(ofReplica).WriteDir(replicaTLSDir(dir))
-}
-
-// loadClientTLS returns the configuration of a stock client with the certificates in dir.
-func loadClientTLS(dir string) (*tls.Config, error) {
-	own, err := tls.LoadX509KeyPair(filepath.Join(dir, "tls.crt"), filepath.Join(dir, "tls.key"))
-	if err != nil {
-		return nil, err
-	}
-	ca, err := os.ReadFile(filepath.Join(dir, "ca.crt"))
-	if err != nil {
-		return nil, err
-	}
-
-	roots := x509.NewCertPool()
-	roots.AppendCertsFromPEM(ca)
-	return &tls.Config{Certificates: []tls.Certificate{own}, RootCAs: roots}, nil
+	return ca.Sign(ofReplica).WriteDir(filepath.Join(dir, ReplicaTLSDir))
 }

@@ -6,19 +6,16 @@ import (
 	"io"
 	"net"
 	"os"
-	"strings"
 	"time"
 
 	"golang.org/x/sync/errgroup"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
-	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/keepalive"
-	"google.golang.org/grpc/resolver"
-	"google.golang.org/grpc/resolver/manual"
 
 	"github.com/understudy-rpc/understudy/bench/kv"
 	"github.com/understudy-rpc/understudy/bench/meter"
+	"github.com/understudy-rpc/understudy/bench/pausenode"
 	"github.com/understudy-rpc/understudy/internal/testutil/process"
 	serverclient "github.com/understudy-rpc/understudy/server/client"
 )
@@ -37,23 +34,9 @@ const (
 // DialStock returns a stock gRPC client with the settings of docs/guides/stock-clients.md.
 // seeds lists the replicas' addresses, separated by commas.
 func DialStock(seeds, group, tlsDir string, opts ...grpc.DialOption) (*grpc.ClientConn, error) {
-	tlsConfig, err := loadClientTLS(tlsDir)
-	if err != nil {
-		return nil, err
-	}
-
-	var state resolver.State
-	for addr := range strings.SplitSeq(seeds, ",") {
-		state.Addresses = append(state.Addresses, resolver.Address{Addr: addr})
-	}
-	replicas := manual.NewBuilderWithScheme("replicas")
-	replicas.InitialState(state)
-
 	delays := backoff.DefaultConfig
 	delays.MaxDelay = time.Second
-	return grpc.NewClient("replicas:///"+group, append([]grpc.DialOption{
-		grpc.WithResolvers(replicas),
-		grpc.WithTransportCredentials(credentials.NewTLS(tlsConfig)),
+	return pausenode.DialStock(seeds, group, tlsDir, append([]grpc.DialOption{
 		grpc.WithDefaultServiceConfig(stockServiceConfig),
 		grpc.WithConnectParams(grpc.ConnectParams{Backoff: delays, MinConnectTimeout: 5 * time.Second}),
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: 5 * time.Second}),

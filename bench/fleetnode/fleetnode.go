@@ -6,30 +6,36 @@ package fleetnode
 import (
 	"flag"
 	"io"
+	"slices"
 	"time"
 
+	"google.golang.org/grpc"
+
 	"github.com/understudy-rpc/understudy/bench/internal/cli"
+	"github.com/understudy-rpc/understudy/bench/node"
+	"github.com/understudy-rpc/understudy/bench/pausenode"
+	"github.com/understudy-rpc/understudy/replica"
 )
 
-// Name is the first argument of a process.
-const Name = "fleet-node"
+// The first arguments of the processes.
+const (
+	ReplicaName = "fleet-replica"
+	ClientsName = "fleet-clients"
+)
 
 // The values of Command.Do.
 const (
-	DoMemory   = "memory"   // any process: collect garbage, and report LiveBytes
-	DoStatus   = "status"   // replica: report Replica
-	DoHandover = "handover" // replica
-
-	DoStartWorkers = "workers"  // clients: reply once each has its lease
-	DoBeginWindow  = "begin"    // clients: forget the workers' earlier calls
-	DoWindow       = "window"   // clients: report Window
-	DoWriteEach    = "each"     // clients: make one write with each, which opens an idle client's session
-	DoWrite        = "write"    // clients: make one write with Client, and report Latency
-	DoRead         = "read"     // clients: the same with a read-only method
-	DoSchedIdle    = "schedule" // clients: run under Linux's policy SCHED_IDLE from now on
+	DoMemory       = "memory"   // collect garbage, and report LiveBytes
+	DoStartWorkers = "workers"  // reply once each client has its lease
+	DoBeginWindow  = "begin"    // forget the workers' earlier calls
+	DoWindow       = "window"   // report Window
+	DoWriteEach    = "each"     // make one write with each client, which opens an idle client's session
+	DoWrite        = "write"    // make one write with Client, and report Latency
+	DoRead         = "read"     // the same with a read-only method
+	DoSchedIdle    = "schedule" // run under Linux's policy SCHED_IDLE from now on
 )
 
-// A Command is a request to a process.
+// A Command is a request to a process with clients.
 type Command struct {
 	Do     string
 	Client int           // an index within the process
@@ -42,16 +48,8 @@ func (c Command) String() string { return c.Do }
 // A Report is the reply to a Command.
 type Report struct {
 	LiveBytes uint64 // of the heap and the stacks
-	Replica   ReplicaStatus
 	Window    Window
 	Latency   time.Duration
-}
-
-// A ReplicaStatus is a part of replica.Status.
-type ReplicaStatus struct {
-	IsPrimary, IsReady        bool
-	Epoch                     uint64
-	InSync, Streams, Detached int
 }
 
 // A Window describes the workers' calls that have ended since DoBeginWindow.
@@ -70,23 +68,18 @@ type Window struct {
 }
 
 type config struct {
-	etcd, group, dir             string
-	name, journal, listen, peers string // of a replica
-	seeds                        string
-	first, clients               int
-	stock, hidesSocket           bool
+	etcd, group, dir   string
+	seeds              string
+	first, clients     int
+	stock, hidesSocket bool
 }
 
-// Main runs a process until stdin is closed.
-func Main(args []string, out, errOut io.Writer) error {
+// ClientsMain runs a process with clients until stdin is closed.
+func ClientsMain(args []string, out, errOut io.Writer) error {
 	var cfg config
-	if err := cli.Parse(Name, args, errOut, func(f *flag.FlagSet) {
+	if err := cli.Parse(ClientsName, args, errOut, func(f *flag.FlagSet) {
 		cli.EtcdVars(f, &cfg.etcd, &cfg.group)
 		f.StringVar(&cfg.dir, "dir", "", "the `directory` that IssueCertificates has filled")
-		f.StringVar(&cfg.name, "name", "", "the replica's `name`; clients have none")
-		f.StringVar(&cfg.journal, "journal", "", "the `directory` of the replica's journal")
-		f.StringVar(&cfg.listen, "listen", "", "the `address` of the replica's client port")
-		f.StringVar(&cfg.peers, "peers", "", "the `address` of the replica's peer port")
 		f.StringVar(&cfg.seeds, "seeds", "", "the replicas' `addresses`, for clients without -etcd")
 		f.IntVar(&cfg.first, "first", 0, "the number of the first client's certificate")
 		f.IntVar(&cfg.clients, "clients", 1, "number of clients")
@@ -95,10 +88,24 @@ func Main(args []string, out, errOut io.Writer) error {
 	}, func() error { return cli.ErrorIf(cfg.clients < 1, "-clients must be positive") }); err != nil {
 		return err
 	}
+	return runClients(cfg, out)
+}
 
-	if cfg.name == "" {
-		return runClients(cfg, out)
+// ReplicaMain runs a replica until stdin is closed. It also has the service of package pausenode,
+// for that package's callers and for the idle clients.
+func ReplicaMain(args []string, out, errOut io.Writer) error {
+	cfg, err := node.Parse(ReplicaName, args, out, errOut, nil)
+	if err != nil {
+		return err
 	}
-	runReplica(cfg, out)
+
+	cfg.ServeMain(node.Service{
+		Kind: replica.Tables(slices.Concat(declarations, pausenode.Tables())...),
+		Register: func(r grpc.ServiceRegistrar) {
+			r.RegisterService(&service, struct{}{})
+			pausenode.Register(r)
+		},
+		Options: pausenode.Options(),
+	})
 	return nil
 }

@@ -123,10 +123,14 @@ func LiveMemory() uint64 {
 	return mem.HeapAlloc + mem.StackInuse
 }
 
-// PeakMemory returns the peak resident set size in bytes. Getrusage is unsuitable because it
-// inherits the parent's peak.
-func PeakMemory() (kib uint64, err error) {
-	_, err = fmt.Sscan(firstLine("/proc/self/status", "VmHWM"), &kib)
+// PeakMemory returns the peak resident set size of a process in bytes. Getrusage is unsuitable
+// because it inherits the parent's peak.
+func PeakMemory(pid int) (uint64, error) { return ReadSize(pid, "status", "VmHWM") }
+
+// ReadSize returns the size in bytes that a field of a process's file in /proc has.
+func ReadSize(pid int, file, field string) (uint64, error) {
+	var kib uint64
+	_, err := fmt.Sscan(firstLine(fmt.Sprintf("/proc/%d/%s", pid, file), field), &kib)
 	return kib << 10, err
 }
 

@@ -70,7 +70,7 @@ func runClient(cfg config, out io.Writer) error {
 
 func dial(cfg config) (*grpc.ClientConn, error) {
 	if cfg.stock != "" {
-		return dialStock(cfg)
+		return DialStock(cfg.stock, cfg.group, cfg.tls, grpc.WithUnaryInterceptor(retryUnavailable))
 	}
 	return serverclient.Config{Etcd: cfg.etcd, TLS: cfg.tls}.Dial(cfg.group)
 }

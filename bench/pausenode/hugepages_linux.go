@@ -32,7 +32,7 @@ func useHugePages() error {
 			continue
 		}
 
-		// The call fails for a range without resident pages. DoMemory shows how much has moved.
+		// The call fails for a range without resident pages. A figure shows how much has moved.
 		for page := (start + hugePage - 1) &^ (hugePage - 1); page+hugePage <= end; page += hugePage {
 			_, _, _ = syscall.Syscall(syscall.SYS_MADVISE, page, hugePage, madvCollapse)
 		}

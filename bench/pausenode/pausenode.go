@@ -5,28 +5,35 @@ package pausenode
 import (
 	"flag"
 	"io"
+	"math"
 	"time"
 
 	"github.com/understudy-rpc/understudy/bench/internal/cli"
+	"github.com/understudy-rpc/understudy/bench/node"
+	"github.com/understudy-rpc/understudy/replica"
 )
 
-// Name is the first argument of a process.
-const Name = "pause-node"
+// The first arguments of the processes.
+const (
+	ReplicaName = "pause-replica"
+	ClientName  = "pause-client"
+)
+
+// The commands that a replica accepts in addition to those of package node.
+const (
+	DoPanic     = "panic"     // crash, without a reply
+	DoHugePages = "hugepages" // move the heap to huge pages
+)
 
 // The values of Command.Do.
 const (
-	DoStatus    = "status"    // replica: report IsPrimary, Ready and InSync
-	DoHandover  = "handover"  // replica
-	DoPanic     = "panic"     // replica: crash, without a reply
-	DoHugePages = "hugepages" // replica: move the heap to huge pages
-	DoMemory    = "memory"    // replica: report ResidentMiB and HugeMiB
-	DoFill      = "fill"      // client: create MiB of rows
-	DoWrite     = "write"     // client: start the callers, and reply once every session has made a call
-	DoRead      = "read"      // client: the same with a read-only method
-	DoEndLoad   = "endload"   // client: report the latencies of the calls that have ended after Since
+	DoFill    = "fill"    // create MiB of rows
+	DoWrite   = "write"   // start the callers, and reply once every session has made a call
+	DoRead    = "read"    // the same with a read-only method
+	DoEndLoad = "endload" // report the latencies of the calls that have ended after Since
 )
 
-// A Command is a request to a process.
+// A Command is a request to a client.
 type Command struct {
 	Do    string
 	MiB   int
@@ -36,41 +43,47 @@ type Command struct {
 func (c Command) String() string { return c.Do }
 
 // A Report is the reply to a Command.
-type Report struct {
-	IsPrimary, Ready     bool
-	InSync               int
-	ResidentMiB, HugeMiB int
-	P50, P99, Slowest    time.Duration
-}
+type Report struct{ P50, P99, Slowest time.Duration }
 
 type config struct {
 	etcd, group, tls, name string
-	journal, listen, peers string        // of a replica
-	failureTimeout         time.Duration // of a replica; 0 means the default
-	sessions               int           // of a client
-	stock                  string        // the addresses of a stock client; empty for a library client
+	sessions               int
+	stock                  string // the addresses of a stock client; empty for a library client
 }
 
-// Main runs a process until stdin is closed.
-func Main(args []string, out, errOut io.Writer) error {
+// ClientMain runs a client until stdin is closed.
+func ClientMain(args []string, out, errOut io.Writer) error {
 	var cfg config
-	if err := cli.Parse(Name, args, errOut, func(f *flag.FlagSet) {
+	if err := cli.Parse(ClientName, args, errOut, func(f *flag.FlagSet) {
 		cli.EtcdVars(f, &cfg.etcd, &cfg.group)
 		f.StringVar(&cfg.tls, "tls", "", "the `directory` of the certificates")
 		f.StringVar(&cfg.name, "name", "", "the process's `name`")
-		f.StringVar(&cfg.journal, "journal", "", "the `directory` of the replica's journal; a client has none")
-		f.StringVar(&cfg.listen, "listen", "", "the `address` of the replica's client port")
-		f.StringVar(&cfg.peers, "peers", "", "the `address` of the replica's peer port")
-		f.DurationVar(&cfg.failureTimeout, "failure-timeout", 0, "the group's failure timeout; 0 is the default")
 		f.StringVar(&cfg.stock, "stock", "", "makes the client a stock client, which tries these `addresses` in order")
 		f.IntVar(&cfg.sessions, "sessions", 1, cli.SessionsUsage)
 	}, func() error { return cli.ErrorIf(cfg.sessions < 1, "-sessions must be positive") }); err != nil {
 		return err
 	}
+	return runClient(cfg, out)
+}
 
-	if cfg.journal == "" {
-		return runClient(cfg, out)
+// ReplicaMain runs a replica until stdin is closed.
+func ReplicaMain(args []string, out, errOut io.Writer) error {
+	var failureTimeout time.Duration
+	cfg, err := node.Parse(ReplicaName, args, out, errOut, func(f *flag.FlagSet) {
+		f.DurationVar(&failureTimeout, "failure-timeout", 0, "the group's failure timeout; 0 is the default")
+	})
+	if err != nil {
+		return err
 	}
-	runReplica(cfg, out)
+
+	options := append(Options(), replica.WithStateQuota(math.MaxInt/4))
+	if failureTimeout > 0 {
+		options = append(options, replica.WithFailureTimeout(failureTimeout))
+	}
+	crash := func() error { panic("the benchmark has requested a crash") }
+	cfg.ServeMain(node.Service{
+		Kind: replica.Tables(Tables()...), Register: Register, Options: options,
+		Commands: map[string]func() error{DoPanic: crash, DoHugePages: useHugePages},
+	})
 	return nil
 }

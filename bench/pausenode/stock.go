@@ -21,13 +21,14 @@ import (
 	"github.com/understudy-rpc/understudy/bench/kv"
 )
 
-// dialStock connects a stock gRPC client to the first of cfg.stock that accepts a connection.
-func dialStock(cfg config) (*grpc.ClientConn, error) {
-	own, err := tls.LoadX509KeyPair(filepath.Join(cfg.tls, "tls.crt"), filepath.Join(cfg.tls, "tls.key"))
+// DialStock returns a stock gRPC client with the certificates in tlsDir. addrs lists the replicas'
+// addresses, separated by commas. By default it uses the first that accepts a connection.
+func DialStock(addrs, group, tlsDir string, opts ...grpc.DialOption) (*grpc.ClientConn, error) {
+	own, err := tls.LoadX509KeyPair(filepath.Join(tlsDir, "tls.crt"), filepath.Join(tlsDir, "tls.key"))
 	if err != nil {
 		return nil, err
 	}
-	pem, err := os.ReadFile(filepath.Join(cfg.tls, "ca.crt"))
+	pem, err := os.ReadFile(filepath.Join(tlsDir, "ca.crt"))
 	if err != nil {
 		return nil, err
 	}
@@ -36,14 +37,14 @@ func dialStock(cfg config) (*grpc.ClientConn, error) {
 	creds := credentials.NewTLS(&tls.Config{Certificates: []tls.Certificate{own}, RootCAs: cas})
 
 	var state resolver.State
-	for addr := range strings.SplitSeq(cfg.stock, ",") {
+	for addr := range strings.SplitSeq(addrs, ",") {
 		state.Addresses = append(state.Addresses, resolver.Address{Addr: addr})
 	}
 	replicas := manual.NewBuilderWithScheme("replicas")
 	replicas.InitialState(state)
 
-	return grpc.NewClient("replicas:///"+cfg.group, grpc.WithResolvers(replicas),
-		grpc.WithTransportCredentials(creds), grpc.WithUnaryInterceptor(retryUnavailable))
+	opts = append(opts, grpc.WithResolvers(replicas), grpc.WithTransportCredentials(creds))
+	return grpc.NewClient("replicas:///"+group, opts...)
 }
 
 // retryUnavailable repeats a call whose replica has died. An idempotency key makes that safe.

@@ -6,10 +6,7 @@ import (
 	"errors"
 	"flag"
 	"io"
-	"log/slog"
-	"net"
 	"os"
-	"os/signal"
 	"sync"
 	"syscall"
 	"time"
@@ -18,10 +15,7 @@ import (
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"github.com/understudy-rpc/understudy"
-	"github.com/understudy-rpc/understudy/bench/control"
-	"github.com/understudy-rpc/understudy/bench/internal/cli"
-	"github.com/understudy-rpc/understudy/interceptor"
-	"github.com/understudy-rpc/understudy/internal/testutil/process"
+	"github.com/understudy-rpc/understudy/bench/node"
 	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
 	"github.com/understudy-rpc/understudy/replica"
 )
@@ -68,17 +62,23 @@ func (s *blobService) exchange(_ context.Context, in *wrapperspb.BytesValue) (*w
 	return wrapperspb.Bytes(make([]byte, binary.BigEndian.Uint32(req))), nil
 }
 
-// hang blocks or unblocks the handler on this replica.
-func (s *blobService) hang(on bool) {
+// hang blocks the handler on this replica until resume is called.
+func (s *blobService) hang() error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.unblock != nil {
-		close(s.unblock)
-		s.unblock = nil
+	s.unblock = make(chan struct{})
+	return nil
+}
+
+func (s *blobService) resume() error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.unblock == nil {
+		return errors.New("the handler is not blocked")
 	}
-	if on {
-		s.unblock = make(chan struct{})
-	}
+	close(s.unblock)
+	s.unblock = nil
+	return nil
 }
 
 // Snapshot implements replica.Snapshotter.
@@ -108,7 +108,7 @@ func (s *blobService) Restore(r io.Reader) error {
 	return nil
 }
 
-// Commands that a soak replica accepts in addition to control.DoStatus.
+// Commands that a soak replica accepts in addition to those of package node.
 const (
 	doHang   = "hang"
 	doResume = "resume"
@@ -116,15 +116,12 @@ const (
 
 // replicaMain runs one replica of the soak test until stdin is closed.
 func replicaMain(args []string, out, errOut io.Writer) error {
-	var name, target, peers, within string
+	var within string
 	p := &blobService{data: make([]byte, blobSize)}
-	err := cli.Parse("soak-replica", args, errOut, func(f *flag.FlagSet) {
-		f.StringVar(&name, "name", "", "the replica's `name`")
-		f.StringVar(&target, "target", "", "the group's `target`")
-		f.StringVar(&peers, "peers", control.AnyPort, "`host:port` for other replicas")
+	cfg, err := node.Parse("soak-replica", args, out, errOut, func(f *flag.FlagSet) {
 		f.StringVar(&within, "within", "", "`directory` of the cgroup to run in")
 		f.DurationVar(&p.restoreDelay, "slow", 0, "how long Restore takes")
-	}, func() error { return nil })
+	})
 	if err != nil {
 		return err
 	}
@@ -139,41 +136,11 @@ func replicaMain(args []string, out, errOut io.Writer) error {
 		return syscall.Exec(program, append(append([]string{program, "soak-replica"}, args...), "-within="),
 			os.Environ())
 	}
-	signal.Ignore(os.Interrupt) // the parent process handles Ctrl-C
-	ctx, cancel := context.WithCancel(context.Background())
-	defer cancel()
-	lis, err := net.Listen("tcp", control.AnyPort)
-	if err != nil {
-		return err
-	}
-	others, err := net.Listen("tcp", peers)
-	if err != nil {
-		return err
-	}
-	r, err := replica.New(ctx, target, replica.State(p), replica.WithName(name), replica.WithLevel(understudy.Stable),
-		replica.WithPeerListener(others, nil, nil), replica.WithLogger(slog.New(slog.NewTextHandler(os.Stderr, nil))))
-	if err != nil {
-		return err
-	}
-	s := grpc.NewServer(interceptor.ServerOptions(r)...)
-	r.Registrar(s).RegisterService(&blobDesc, p)
-	served := make(chan error, 1)
-	go func() { served <- r.Serve(ctx, s, lis) }()
-	answer := func(_ context.Context, c control.Command) (control.Event, error) {
-		switch c.Do {
-		case doHang, doResume:
-			p.hang(c.Do == doHang)
-			return control.Event{}, nil
-		case control.DoStatus:
-			now := r.Status()
-			return control.Event{Memory: uint64(now.Memory.Used()),
-				Server: &control.ServerReport{Status: control.GroupStatus{
-					IsLeader: now.Role == replica.RolePrimary, Epoch: now.Epoch, Members: len(now.InSync)}}}, nil
-		}
-		return control.Event{}, process.Unknown(c)
-	}
-	err = process.NewLink[control.Command, control.Event](out).Serve(ctx, os.Stdin, answer)
-	p.hang(false)
-	cancel()
-	return errors.Join(err, <-served)
+
+	return cfg.Serve(node.Service{
+		Kind:     replica.State(p),
+		Register: func(r grpc.ServiceRegistrar) { r.RegisterService(&blobDesc, p) },
+		Options:  []replica.Option{replica.WithLevel(understudy.Stable)},
+		Commands: map[string]func() error{doHang: p.hang, doResume: p.resume},
+	})
 }

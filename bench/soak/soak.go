@@ -8,20 +8,17 @@ import (
 	"io"
 	"net"
 	"os"
-	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
 
 	"gonum.org/v1/plot/plotter"
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
-	"github.com/understudy-rpc/understudy/bench/control"
 	"github.com/understudy-rpc/understudy/bench/internal/cli"
+	"github.com/understudy-rpc/understudy/bench/node"
 	"github.com/understudy-rpc/understudy/bench/report"
-	"github.com/understudy-rpc/understudy/interceptor"
 	"github.com/understudy-rpc/understudy/internal/testutil/process"
 	"github.com/understudy-rpc/understudy/test/harness/etcdnode"
 )
@@ -32,7 +29,7 @@ type soak struct {
 	length   time.Duration
 	etcdCfg  etcdnode.Config
 	etcd     *etcdnode.Node
-	target   string
+	group    *node.Group
 	began    time.Time
 	progress io.Writer
 	replicas []*soakReplica
@@ -45,10 +42,9 @@ type soak struct {
 // soakReplica is one replica of the soak test. The last of the four joins and leaves in each cycle;
 // the others run throughout.
 type soakReplica struct {
-	name, peers string
-	cgroup      *cgroup
-	child       *control.Child
-	curve       plotter.XYs // memory samples: X in minutes, Y in MiB
+	name   string
+	cgroup *cgroup
+	curve  plotter.XYs // memory samples: X in minutes, Y in MiB
 }
 
 const (
@@ -82,9 +78,9 @@ func soakMain(args []string, out, errOut io.Writer) error {
 		return err
 	}
 	if err := s.run(ctx); err != nil {
-		for _, r := range s.replicas {
-			if r.child != nil {
-				fmt.Fprintf(errOut, "last log lines of %s:\n%s\n", r.name, r.child.Log())
+		for _, p := range s.group.Replicas {
+			if p != nil {
+				fmt.Fprintf(errOut, "last log lines of %s:\n%s\n", p.Name, p.Log())
 			}
 		}
 		return err
@@ -100,16 +96,12 @@ func soakMain(args []string, out, errOut io.Writer) error {
 // begin starts etcd and three replicas. It creates the cgroups first, to fail early without them.
 func (s *soak) begin(ctx context.Context) error {
 	for i := range 4 {
-		name := string(rune('a' + i))
+		name := node.NameOf(i)
 		c, err := newCgroup(fmt.Sprintf("understudy-soak-%d-%s", os.Getpid(), name), cgroupLimit)
 		if err != nil {
 			return err
 		}
-		r := &soakReplica{name: name, cgroup: c}
-		s.replicas = append(s.replicas, r)
-		if r.peers, err = process.FreeAddr(); err != nil {
-			return err
-		}
+		s.replicas = append(s.replicas, &soakReplica{name: name, cgroup: c})
 	}
 	var err, peersErr, dirErr error
 	s.etcdCfg.Listen, err = process.FreeAddr()
@@ -121,12 +113,14 @@ func (s *soak) begin(ctx context.Context) error {
 	if s.etcd, err = etcdnode.Start(ctx, s.etcdCfg); err != nil {
 		return err
 	}
-	s.target = s.etcd.Addr + "/soak"
-	for i, r := range s.replicas[:3] {
-		if err := s.start(r); err != nil {
-			return err
-		}
-		if err := s.await(ctx, i+1); err != nil { // start sequentially, so that the first creates the group
+	s.group, err = node.NewGroup(node.Spec{
+		Etcd: s.etcd.Addr, Name: "soak", Size: len(s.replicas), Command: "soak-replica", Timeout: soakTimeout,
+	})
+	if err != nil {
+		return err
+	}
+	for i := range 3 { // start sequentially, so that the first creates the group
+		if err := s.start(ctx, i); err != nil {
 			return err
 		}
 	}
@@ -134,10 +128,12 @@ func (s *soak) begin(ctx context.Context) error {
 	return nil
 }
 
-func (s *soak) start(r *soakReplica, args ...string) (err error) {
-	r.child, err = control.StartChild("", r.name,
-		append([]string{"soak-replica", "-name", r.name, "-target", "etcd://" + s.target,
-			"-peers", r.peers, "-within", r.cgroup.path}, args...)...)
+// start starts replica i in its cgroup, and waits until it is in-sync.
+func (s *soak) start(ctx context.Context, i int, args ...string) error {
+	if err := s.group.Start(i, append(args, "-within", s.replicas[i].cgroup.path)...); err != nil {
+		return err
+	}
+	_, err := s.group.Await(ctx, node.View.IsFormed)
 	return err
 }
 
@@ -145,10 +141,10 @@ func (s *soak) end() {
 	for _, c := range s.idle {
 		_ = c.Close()
 	}
+	if s.group != nil {
+		s.group.Stop()
+	}
 	for _, r := range s.replicas {
-		if r.child != nil {
-			r.child.KillAndWait()
-		}
 		r.cgroup.remove()
 	}
 	if s.etcd != nil {
@@ -156,43 +152,6 @@ func (s *soak) end() {
 	}
 	if s.etcdCfg.Dir != "" {
 		_ = os.RemoveAll(s.etcdCfg.Dir)
-	}
-}
-
-// members returns the size of the in-sync set and the primary, which is nil if there is none.
-func (s *soak) members(ctx context.Context) (n int, leader *soakReplica) {
-	for _, r := range s.replicas {
-		if r.child == nil {
-			continue
-		}
-		e, err := r.child.Request(ctx, control.Command{Do: control.DoStatus}, control.RequestTimeout)
-		if err == nil && e.Server != nil && e.Server.Status.IsLeader {
-			n = e.Server.Status.Members
-			leader = r
-		}
-	}
-	return n, leader
-}
-
-// await waits until exactly n replicas are in-sync.
-func (s *soak) await(ctx context.Context, n int) error {
-	ctx, cancel := context.WithTimeoutCause(ctx, soakTimeout,
-		fmt.Errorf("timed out waiting for %d in-sync replicas", n))
-	defer cancel()
-	for {
-		if has, leader := s.members(ctx); leader != nil && has == n {
-			return nil
-		}
-		for _, r := range s.replicas {
-			if r.child != nil && r.child.Exited() {
-				return r.child.ExitError()
-			}
-		}
-		select {
-		case <-time.After(100 * time.Millisecond):
-		case <-ctx.Done():
-			return context.Cause(ctx)
-		}
 	}
 }
 
@@ -257,25 +216,24 @@ func (s *soak) cycle(ctx context.Context, n int) error {
 	}
 	pause(3 * time.Second)
 
-	_, leader := s.members(ctx)
-	backups := slices.DeleteFunc(slices.Clone(s.replicas[:3]), func(r *soakReplica) bool { return r == leader })
+	if _, err := s.group.View(ctx, node.DoStatus); err != nil {
+		return err
+	}
+	backups := s.group.Backups()
 	stuck := backups[n%len(backups)] // one that is evicted every minute serves probations of up to a whole cycle
 	for _, c := range []string{doHang, doResume} {
-		if _, err := stuck.child.Request(ctx, control.Command{Do: c}, control.RequestTimeout); err != nil {
+		if err := s.group.Tell(ctx, stuck, c); err != nil {
 			return err
 		}
 		pause(8 * time.Second)
 	}
 
-	joiner := s.replicas[3]
-	if err := s.start(joiner, "-slow", "10s"); err != nil {
+	const joiner = 3
+	if err := s.start(ctx, joiner, "-slow", "10s"); err != nil {
 		return err
 	}
-	if err := s.await(ctx, 4); err != nil {
-		return err
-	}
-	joiner.child.Shutdown(control.RequestTimeout)
-	joiner.child = nil
+	s.group.Replicas[joiner].Shutdown(soakTimeout)
+	s.group.Replicas[joiner] = nil
 
 	if err := s.etcd.Stop(); err != nil {
 		return err
@@ -285,7 +243,7 @@ func (s *soak) cycle(ctx context.Context, n int) error {
 	if s.etcd, err = etcdnode.Start(ctx, s.etcdCfg); err != nil {
 		return err
 	}
-	if err := s.await(ctx, 3); err != nil {
+	if _, err := s.group.Await(ctx, node.View.IsFormed); err != nil {
 		return err
 	}
 	pause(time.Until(s.began.Add(time.Duration(n) * soakCycle)))
@@ -349,11 +307,11 @@ func (c *blackholeConn) Close() error {
 }
 
 func (s *soak) dial(hole *blackhole) (*grpc.ClientConn, error) {
-	options := append(interceptor.DialOptions(), grpc.WithTransportCredentials(insecure.NewCredentials()))
+	var options []grpc.DialOption
 	if hole != nil {
 		options = append(options, grpc.WithContextDialer(hole.dial))
 	}
-	return grpc.NewClient("replicated://"+s.target, options...)
+	return node.Dial(s.group.Etcd+"/"+s.group.Name, options...)
 }
 
 // call makes one call. An error fails the soak test.
@@ -391,13 +349,13 @@ func (s *soak) watch(ctx context.Context) error {
 
 // formatMemory returns each permanent replica's total and library-accounted memory in MiB.
 func (s *soak) formatMemory(ctx context.Context) (text string) {
-	for _, r := range s.replicas[:3] {
-		e, err := r.child.Request(ctx, control.Command{Do: control.DoStatus}, control.RequestTimeout)
+	for i, r := range s.replicas[:3] {
+		e, err := node.Ask(ctx, s.group.Replicas[i], node.Command{Do: node.DoStatus})
 		bytes, readErr := r.cgroup.memory()
 		if err != nil || readErr != nil {
 			continue
 		}
-		text += fmt.Sprintf(" %s %d, %d;", r.name, bytes>>20, e.Memory>>20)
+		text += fmt.Sprintf(" %s %d, %d;", r.name, bytes>>20, e.MemoryUsed>>20)
 	}
 	return text
 }

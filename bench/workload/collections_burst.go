@@ -23,9 +23,9 @@ import (
 
 const burstRounds = 3
 
-// JobProvider answers HTTPS requests after providerTime, until stdin is closed. It first prints its
-// URL, and its certificate in hexadecimal.
-func JobProvider(_ []string, out, _ io.Writer) error {
+// runJobProvider answers HTTPS requests after providerTime, until stdin is closed. It first prints
+// its URL, and its certificate in hexadecimal.
+func runJobProvider(_ []string, out, _ io.Writer) error {
 	cert := testcert.SelfSigned(testcert.Template("none", "127.0.0.1"))
 	provider := httptest.NewUnstartedServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
 		_, _ = io.Copy(io.Discard, r.Body) // a replica that has gone needs no answer
@@ -40,8 +40,8 @@ func JobProvider(_ []string, out, _ io.Writer) error {
 	return err
 }
 
-// providerTransport returns the transport for the provider with a certificate that JobProvider has
-// printed, or for a provider without TLS if certificate is empty.
+// providerTransport returns the transport for the provider with a certificate that runJobProvider
+// has printed, or for a provider without TLS if certificate is empty.
 func providerTransport(certificate string) (*http.Transport, error) {
 	// The default of two idle connections would open one for almost every payout.
 	if certificate == "" {

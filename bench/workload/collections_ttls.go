@@ -7,10 +7,9 @@ import (
 	"net/http/httptest"
 	"time"
 
-	"github.com/understudy-rpc/understudy/bench/control"
 	"github.com/understudy-rpc/understudy/bench/internal/stats"
 	"github.com/understudy-rpc/understudy/bench/jobs"
-	"github.com/understudy-rpc/understudy/bench/ttlnode"
+	"github.com/understudy-rpc/understudy/bench/node"
 )
 
 // ttlKeep is the term of the TTLs that must not end during the benchmark.
@@ -22,7 +21,7 @@ func (c *collections) measureTTLs(ctx context.Context) error {
 	provider := httptest.NewServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) { runs <- time.Now() }))
 	defer provider.Close()
 
-	g, err := c.startCommand(ctx, ttlnode.Name, "-provider", provider.URL)
+	g, err := c.startCommand(ctx, ttlReplicaName, "-provider", provider.URL)
 	if err != nil {
 		return err
 	}
@@ -35,20 +34,20 @@ func (c *collections) measureTTLs(ctx context.Context) error {
 	}
 	c.stopGroups()
 
-	g, err = c.startCommand(ctx, ttlnode.Name, "-provider", provider.URL)
+	g, err = c.startCommand(ctx, ttlReplicaName, "-provider", provider.URL)
 	if err != nil {
 		return err
 	}
 	return c.measureExpiry(ctx, g, fillTime)
 }
 
-// writeTTLs calls a method of ttlnode.
+// writeTTLs calls a method of ttlService.
 func (g *jobGroup) writeTTLs(ctx context.Context, method, queue string, count uint32, due time.Time) error {
 	return g.conn.Invoke(ctx, method, &jobs.Timers{Queue: queue, Count: count, DueUnixUs: due.UnixMicro()},
 		new(jobs.Reply))
 }
 
-// fillTTLs writes n keys of 30 bytes with a method of ttlnode.
+// fillTTLs writes n keys of 30 bytes with a method of ttlService.
 func (g *jobGroup) fillTTLs(ctx context.Context, method string, n int, due time.Time) error {
 	return inParallel(2, n/timersPerQueue, func(_, i int) error {
 		return g.writeTTLs(ctx, method, fmt.Sprintf("a%08d", i), timersPerQueue, due)
@@ -56,15 +55,14 @@ func (g *jobGroup) fillTTLs(ctx context.Context, method string, n int, due time.
 }
 
 // readHeap returns the primary's report with its live heap, once it has at least n timers.
-func (g *jobGroup) readHeap(ctx context.Context, n int) (jobReport, error) {
+func (g *jobGroup) readHeap(ctx context.Context, n int) (node.Report, error) {
 	if _, err := g.settle(ctx); err != nil {
-		return jobReport{}, err
+		return node.Report{}, err
 	}
-	s, err := g.await(ctx, func(s jobGroupState) bool { return s.Timers >= n })
-	if err != nil {
-		return jobReport{}, err
+	if _, err := g.await(ctx, func(r node.Report) bool { return r.Timers >= n }); err != nil {
+		return node.Report{}, err
 	}
-	return g.replicas[s.primary].Call(ctx, control.Command{Do: control.DoMemory})
+	return node.Ask(ctx, g.Replicas[g.Primary], node.Command{Do: node.DoCollect})
 }
 
 // measureEndedTasks adds c.timers ended tasks to the group, and returns how long that took.
@@ -74,7 +72,7 @@ func (c *collections) measureEndedTasks(ctx context.Context, g *jobGroup) (time.
 		return 0, err
 	}
 	began := time.Now()
-	if err := g.fillTTLs(ctx, ttlnode.EndTasks, c.timers, began.Add(ttlKeep)); err != nil {
+	if err := g.fillTTLs(ctx, endTasksMethod, c.timers, began.Add(ttlKeep)); err != nil {
 		return 0, err
 	}
 	took := time.Since(began)
@@ -91,14 +89,13 @@ func (c *collections) measureEndedTasks(ctx context.Context, g *jobGroup) (time.
 
 // measureKillToTask kills the primary, and starts a task. runs receives the times of its attempts.
 func (c *collections) measureKillToTask(ctx context.Context, g *jobGroup, runs <-chan time.Time) error {
-	s, err := g.settle(ctx)
-	if err != nil {
+	if _, err := g.settle(ctx); err != nil {
 		return err
 	}
 
 	killed := time.Now()
-	g.replicas[s.primary].Kill()
-	if err := g.writeTTLs(ctx, ttlnode.StartTasks, "late", 1, killed); err != nil {
+	g.Replicas[g.Primary].Kill()
+	if err := g.writeTTLs(ctx, startTasksMethod, "late", 1, killed); err != nil {
 		return err
 	}
 	select {
@@ -115,30 +112,30 @@ func (c *collections) measureKillToTask(ctx context.Context, g *jobGroup, runs <
 func (c *collections) measureExpiry(ctx context.Context, g *jobGroup, fillTime time.Duration) (err error) {
 	// If a row has ended before the last one was written, write them all again with a later time.
 	var due time.Time
-	var full jobGroupState
+	var full node.View
 	for lead := fillTime*3/2 + 2*time.Second; time.Now().After(due); lead *= 2 {
 		due = time.Now().Add(lead)
-		if err := g.fillTTLs(ctx, ttlnode.PutExpiring, c.timers, due); err != nil {
+		if err := g.fillTTLs(ctx, putExpiringMethod, c.timers, due); err != nil {
 			return err
 		}
-		if full, err = g.await(ctx, func(jobGroupState) bool { return true }); err != nil {
+		if full, err = g.Await(ctx, node.View.IsFormed); err != nil {
 			return err
 		}
 	}
 	time.Sleep(time.Until(due) - 2*time.Second) // a scan for the earliest TTLs begins within those 2 s
 
 	// A new primary may report no timers yet, so wait for the rows instead.
-	first, err := g.await(ctx, func(jobGroupState) bool { return true })
+	first, err := g.Await(ctx, node.View.IsFormed)
 	last := first
-	for err == nil && last.StateBytes > 0 {
+	for err == nil && last.Primary.StateBytes > 0 {
 		time.Sleep(200 * time.Millisecond)
-		last, err = g.await(ctx, func(jobGroupState) bool { return true })
+		last, err = g.Await(ctx, node.View.IsFormed)
 	}
 	if err != nil {
 		return err
 	}
 
-	fmt.Fprintf(c.out, "ttl_row_quota_bytes=%.0f\n", float64(full.StateBytes)/float64(c.timers))
+	fmt.Fprintf(c.out, "ttl_row_quota_bytes=%.0f\n", float64(full.Primary.StateBytes)/float64(c.timers))
 	fmt.Fprintf(c.out, "ttl_expiry_cpu_us=%.1f\n", stats.Microseconds(last.CPU-first.CPU)/float64(c.timers))
 	return nil
 }

@@ -8,15 +8,20 @@ import (
 	"github.com/understudy-rpc/understudy/bench/fleetnode"
 	"github.com/understudy-rpc/understudy/bench/internal/cli"
 	"github.com/understudy-rpc/understudy/bench/meter"
+	"github.com/understudy-rpc/understudy/bench/node"
+	"github.com/understudy-rpc/understudy/internal/testutil/process"
 )
 
 // printClientCost calls connect, which must connect the n clients of a process to the group. It
 // prints the memory that each client adds, and the CPU time of the processes afterwards.
 func (b *fleetBench) printClientCost(
-	ctx context.Context, prefix string, g *fleetGroup, clients *fleetNode, n int, connect func() error,
+	ctx context.Context, prefix string, g *fleetGroup, clients *fleetClients, n int, connect func() error,
 ) error {
-	all := append([]*fleetNode{clients}, g.replicas[:]...)
-	before, err := readLiveMemory(ctx, all)
+	all := []*process.Process{clients.Process}
+	for _, p := range g.Replicas {
+		all = append(all, p.Process)
+	}
+	before, err := g.readLiveMemory(ctx, clients)
 	if err != nil {
 		return err
 	}
@@ -28,7 +33,7 @@ func (b *fleetBench) printClientCost(
 	if err != nil {
 		return err
 	}
-	after, err := readLiveMemory(ctx, all)
+	after, err := g.readLiveMemory(ctx, clients)
 	if err != nil {
 		return err
 	}
@@ -36,7 +41,7 @@ func (b *fleetBench) printClientCost(
 		return err
 	}
 
-	printMean := func(role string, processes ...*fleetNode) {
+	printMean := func(role string, processes ...*process.Process) {
 		var kib, percent float64
 		for _, p := range processes {
 			kib += (after[p] - before[p]) / 1024 / float64(n)
@@ -46,29 +51,37 @@ func (b *fleetBench) printClientCost(
 		fmt.Fprintf(b.out, "%s%s_kib_per_client=%.0f\n", prefix, role, kib/count)
 		fmt.Fprintf(b.out, "%s%s_cpu_percent=%.1f\n", prefix, role, percent/count)
 	}
-	printMean("primary", g.replicas[g.primary])
-	printMean("backup", g.replicas[(g.primary+1)%fleetReplicas], g.replicas[(g.primary+2)%fleetReplicas])
-	printMean("clients", clients)
+	backups := g.Backups()
+	printMean("primary", g.Replicas[g.Primary].Process)
+	printMean("backup", g.Replicas[backups[0]].Process, g.Replicas[backups[1]].Process)
+	printMean("clients", clients.Process)
 	return nil
 }
 
 // readLiveMemory returns each process's heap and stacks in bytes, after garbage collection.
-func readLiveMemory(ctx context.Context, processes []*fleetNode) (map[*fleetNode]float64, error) {
-	live := map[*fleetNode]float64{}
-	for _, p := range processes {
-		r, err := askFleetNode(ctx, p, fleetnode.Command{Do: fleetnode.DoMemory})
+func (g *fleetGroup) readLiveMemory(ctx context.Context, clients *fleetClients) (map[*process.Process]float64, error) {
+	ofClients, err := node.Ask(ctx, clients, fleetnode.Command{Do: fleetnode.DoMemory})
+	if err != nil {
+		return nil, err
+	}
+
+	live := map[*process.Process]float64{clients.Process: float64(ofClients.LiveBytes)}
+	for _, p := range g.Replicas {
+		r, err := node.Ask(ctx, p, node.Command{Do: node.DoMemory})
 		if err != nil {
 			return nil, err
 		}
-		live[p] = float64(r.LiveBytes)
+		live[p.Process] = float64(r.LiveBytes)
 	}
 	return live, nil
 }
 
 // measureCPUPercent waits for d, and returns the percentage of a core that each process has used.
-func measureCPUPercent(ctx context.Context, d time.Duration, processes ...*fleetNode) (map[*fleetNode]float64, error) {
+func measureCPUPercent(
+	ctx context.Context, d time.Duration, processes ...*process.Process,
+) (map[*process.Process]float64, error) {
 	began := time.Now()
-	before := map[*fleetNode]meter.Usage{}
+	before := map[*process.Process]meter.Usage{}
 	for _, p := range processes {
 		u, err := meter.ReadCPU([]int{p.PID()})
 		if err != nil {
@@ -81,7 +94,7 @@ func measureCPUPercent(ctx context.Context, d time.Duration, processes ...*fleet
 		return nil, err
 	}
 
-	percent := map[*fleetNode]float64{}
+	percent := map[*process.Process]float64{}
 	for _, p := range processes {
 		u, err := meter.ReadCPU([]int{p.PID()})
 		if err != nil {

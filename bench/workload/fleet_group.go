@@ -4,9 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"os"
-	"path/filepath"
-	"slices"
 	"strings"
 	"time"
 
@@ -14,98 +11,57 @@ import (
 
 	"github.com/understudy-rpc/understudy/bench/fleetnode"
 	"github.com/understudy-rpc/understudy/bench/internal/cli"
+	"github.com/understudy-rpc/understudy/bench/node"
 	"github.com/understudy-rpc/understudy/bench/system"
 	"github.com/understudy-rpc/understudy/internal/testutil/process"
 )
 
-const (
-	fleetReplicas = 3
-	// fleetTimeout limits a wait for the replicas, which their clients may be overloading.
-	fleetTimeout = 90 * time.Second
-)
+// fleetTimeout limits a wait for the replicas, which their clients may be overloading.
+const fleetTimeout = 90 * time.Second
 
-type fleetNode = process.Child[fleetnode.Command, fleetnode.Report]
+type fleetClients = process.Child[fleetnode.Command, fleetnode.Report]
 
 // A fleetGroup is the replicas of the fleet benchmark, and their clients.
-type fleetGroup struct {
-	system.Target // Servers has the replicas' client addresses
-
-	peers    []string
-	replicas [fleetReplicas]*fleetNode
-	started  []*process.Process // every process so far, including those that have exited
-	primary  int                // an index of replicas, as of the last awaitFormed
-}
+type fleetGroup struct{ *node.Group }
 
 // startFleetGroup forms a new group, and issues certificates for the given number of clients. The
-// caller must call stop even if it returns an error.
+// caller must call Stop even if it returns an error.
 func startFleetGroup(ctx context.Context, etcd string, clients int) (g *fleetGroup, err error) {
-	g = &fleetGroup{Target: system.Target{Etcd: etcd}}
-	if g.Dir, err = os.MkdirTemp("", "bench-fleet-"); err != nil {
-		return g, err
-	}
-	g.Group = filepath.Base(g.Dir)
-	if err := fleetnode.IssueCertificates(g.Dir, g.Group, clients); err != nil {
-		return g, err
-	}
-	if err := system.AllowCreate(ctx, g.Target); err != nil {
+	g = new(fleetGroup)
+	g.Group, err = node.NewGroup(node.Spec{
+		Etcd: etcd, Command: fleetnode.ReplicaName, HasJournals: true, TLSDir: fleetnode.ReplicaTLSDir,
+		Timeout: fleetTimeout,
+	})
+	if err != nil {
 		return g, err
 	}
 
-	for i := range fleetReplicas {
-		listen, listenErr := process.FreeAddr()
-		peers, peersErr := process.FreeAddr()
-		if err := errors.Join(listenErr, peersErr); err != nil {
-			return g, err
-		}
-		g.Servers = append(g.Servers, listen)
-		g.peers = append(g.peers, peers)
-
-		if err := g.startReplica(i); err != nil {
-			return g, err
-		}
+	if err := fleetnode.IssueCertificates(g.Dir, g.Name, clients); err != nil {
+		return g, err
+	}
+	if err := system.AllowCreate(ctx, system.Target{Etcd: etcd, Group: g.Name}); err != nil {
+		return g, err
+	}
+	if err := g.StartAll(); err != nil {
+		return g, err
 	}
 	return g, g.awaitFormed(ctx)
 }
 
-// stop kills all processes, and removes their files.
-func (g *fleetGroup) stop() {
-	for _, p := range g.started {
-		p.Kill()
-	}
-	for _, p := range g.started {
-		<-p.Done
-	}
-	_ = os.RemoveAll(g.Dir) // it is temporary
+func (g *fleetGroup) startClients(name string, args ...string) (*fleetClients, error) {
+	line := append([]string{fleetnode.ClientsName, "-group", g.Name, "-dir", g.Dir}, args...)
+	return node.StartChild[fleetnode.Command, fleetnode.Report](g.Group, process.Spec{Name: name, Args: line})
 }
 
-func (g *fleetGroup) startNode(name string, args ...string) (*fleetNode, error) {
-	common := []string{fleetnode.Name, "-group", g.Group, "-dir", g.Dir}
-	spec := process.Spec{Name: name, Args: slices.Concat(common, args)}
-	p, err := process.StartChild[fleetnode.Command](spec, func(fleetnode.Report) {})
-	if err != nil {
-		return nil, err
-	}
-	g.started = append(g.started, p.Process)
-	return p, nil
-}
-
-// startReplica starts or restarts replica i.
-func (g *fleetGroup) startReplica(i int) (err error) {
-	name := fmt.Sprint("r", i)
-	g.replicas[i], err = g.startNode(name, "-name", name, "-etcd", g.Etcd, "-journal", filepath.Join(g.Dir, name),
-		"-listen", g.Servers[i], "-peers", g.peers[i])
-	return err
-}
-
-func (g *fleetGroup) seeds() string { return strings.Join(g.Servers, ",") }
+func (g *fleetGroup) seeds() string { return strings.Join(g.Addrs, ",") }
 
 // dial returns a stock client for the benchmark's own calls. The caller must close it.
 func (g *fleetGroup) dial() (*grpc.ClientConn, error) {
-	return fleetnode.DialStock(g.seeds(), g.Group, fleetnode.ClientTLSDir(g.Dir, 0))
+	return fleetnode.DialStock(g.seeds(), g.Name, fleetnode.ClientTLSDir(g.Dir, 0))
 }
 
 // terminate stops replicas gracefully and at once, and waits until they have exited.
-func terminate(ctx context.Context, replicas ...*fleetNode) error {
+func terminate(ctx context.Context, replicas ...*node.Replica) error {
 	for _, p := range replicas {
 		if err := p.Terminate(); err != nil {
 			return fmt.Errorf("stop %s: %w\n%s", p.Name, err, p.Log())
@@ -124,14 +80,14 @@ func terminate(ctx context.Context, replicas ...*fleetNode) error {
 
 // awaitReady waits until each of the replicas has been ready. They need not be ready together,
 // because an overloaded group may keep evicting one of them.
-func awaitReady(ctx context.Context, replicas ...*fleetNode) error {
+func awaitReady(ctx context.Context, replicas ...*node.Replica) error {
 	for _, p := range replicas {
 		err := process.Poll(ctx, fleetTimeout, func() error {
-			r, err := askFleetNode(ctx, p, fleetnode.Command{Do: fleetnode.DoStatus})
+			r, err := node.Ask(ctx, p, node.Command{Do: node.DoStatus})
 			if err != nil {
 				return err
 			}
-			return cli.ErrorIf(!r.Replica.IsReady, "%s is not ready\n%s", p.Name, p.Log())
+			return cli.ErrorIf(!r.IsReady, "%s is not ready\n%s", p.Name, p.Log())
 		})
 		if err != nil {
 			return err
@@ -140,61 +96,46 @@ func awaitReady(ctx context.Context, replicas ...*fleetNode) error {
 	return nil
 }
 
-// findPrimary returns the index and the status of a primary that is ready. It skips replicas that
-// have exited.
-func (g *fleetGroup) findPrimary(ctx context.Context) (int, fleetnode.ReplicaStatus, error) {
-	for i, p := range g.replicas {
-		if p.Exited() {
+// findPrimary returns the report of a primary that is ready. It skips replicas that have exited,
+// and asks none after the primary, because a replica that is still starting would delay the answer.
+func (g *fleetGroup) findPrimary(ctx context.Context) (node.Report, error) {
+	for _, p := range g.Replicas {
+		if p == nil || p.Exited() {
 			continue
 		}
-		r, err := askFleetNode(ctx, p, fleetnode.Command{Do: fleetnode.DoStatus})
-		if err != nil || (r.Replica.IsPrimary && r.Replica.IsReady) {
-			return i, r.Replica, err
+		r, err := node.Ask(ctx, p, node.Command{Do: node.DoStatus})
+		if err != nil || (r.IsPrimary && r.IsReady) {
+			return r, err
 		}
 	}
-	return 0, fleetnode.ReplicaStatus{}, errors.New("no primary is ready")
+	return node.Report{}, errors.New("no primary is ready")
 }
 
 // awaitPrimary waits until a primary is ready.
 func (g *fleetGroup) awaitPrimary(ctx context.Context) error {
 	return process.Poll(ctx, fleetTimeout, func() error {
-		_, _, err := g.findPrimary(ctx)
+		_, err := g.findPrimary(ctx)
 		return err
 	})
 }
 
 // isFormed reports whether all replicas are in-sync, and every session is attached to the backups.
-func isFormed(primary fleetnode.ReplicaStatus) bool {
-	return primary.InSync == fleetReplicas && primary.Detached == 0
+func isFormed(primary node.Report) bool {
+	return primary.InSync == node.Size && primary.Detached == 0
 }
 
 // awaitFormed waits until the replicas are ready and isFormed holds, and notes the primary.
 func (g *fleetGroup) awaitFormed(ctx context.Context) error {
-	if err := awaitReady(ctx, g.replicas[:]...); err != nil {
+	if err := awaitReady(ctx, g.Replicas...); err != nil {
 		return err
 	}
 
-	return process.Poll(ctx, fleetTimeout, func() error {
-		i, s, err := g.findPrimary(ctx)
-		if err != nil {
-			return err
-		}
-		g.primary = i
-		return cli.ErrorIf(!isFormed(s), "the group has not formed: %+v", s)
-	})
+	_, err := g.Await(ctx, func(v node.View) bool { return v.Primary.IsReady && isFormed(v.Primary) })
+	return err
 }
 
-// askFleetNode sends a command. Its error includes the process's log.
-func askFleetNode(ctx context.Context, p *fleetNode, c fleetnode.Command) (fleetnode.Report, error) {
-	r, err := p.Call(ctx, c)
-	if err != nil {
-		return r, fmt.Errorf("%w\n%s", err, p.Log())
-	}
-	return r, nil
-}
-
-// tellFleetNode sends a command that has neither arguments nor a result.
-func tellFleetNode(ctx context.Context, p *fleetNode, do string) error {
-	_, err := askFleetNode(ctx, p, fleetnode.Command{Do: do})
+// tellClients sends clients a command that has neither arguments nor a result.
+func tellClients(ctx context.Context, p *fleetClients, do string) error {
+	_, err := node.Ask(ctx, p, fleetnode.Command{Do: do})
 	return err
 }

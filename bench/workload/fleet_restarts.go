@@ -6,6 +6,7 @@ import (
 	"fmt"
 
 	"github.com/understudy-rpc/understudy/bench/fleetnode"
+	"github.com/understudy-rpc/understudy/bench/node"
 )
 
 // A restartFunc restarts some of a group's replicas, and returns once they have been ready.
@@ -41,7 +42,7 @@ func (b *fleetBench) compareRestarts(ctx context.Context, part string, restart r
 // one run cannot affect the next.
 func (b *fleetBench) runRestart(ctx context.Context, kind workerKind, restart restartFunc) (recovery, error) {
 	f, err := b.startWorkers(ctx, kind, false)
-	defer f.stop()
+	defer f.Stop()
 	if err != nil {
 		return recovery{}, err
 	}
@@ -49,7 +50,7 @@ func (b *fleetBench) runRestart(ctx context.Context, kind workerKind, restart re
 }
 
 func (b *fleetBench) measureRestart(ctx context.Context, f *workerFleet, restart restartFunc) (recovery, error) {
-	if err := errors.Join(f.awaitFormed(ctx), tellFleetNode(ctx, f.workers, fleetnode.DoBeginWindow)); err != nil {
+	if err := errors.Join(f.awaitFormed(ctx), tellClients(ctx, f.workers, fleetnode.DoBeginWindow)); err != nil {
 		return recovery{}, err
 	}
 	if err := restart(f.fleetGroup, ctx); err != nil {
@@ -78,29 +79,29 @@ func (b *fleetBench) printRestarts(prefix string, kind workerKind, all map[worke
 
 // killPrimary kills the primary, and restarts it once another replica has taken over.
 func (g *fleetGroup) killPrimary(ctx context.Context) error {
-	g.replicas[g.primary].KillAndWait()
+	g.Kill(g.Primary)
 	if err := g.awaitPrimary(ctx); err != nil {
 		return err
 	}
 
-	if err := g.startReplica(g.primary); err != nil {
+	if err := g.Start(g.Primary); err != nil {
 		return err
 	}
-	return awaitReady(ctx, g.replicas[g.primary])
+	return awaitReady(ctx, g.Replicas[g.Primary])
 }
 
 // restartEach stops and starts one replica after another. Like a StatefulSet, it waits only for
 // their readiness. The primary is first, so its successor must hand over too.
 func (g *fleetGroup) restartEach(ctx context.Context) error {
-	for n := range fleetReplicas {
-		i := (g.primary + n) % fleetReplicas
-		if err := terminate(ctx, g.replicas[i]); err != nil {
+	for n := range node.Size {
+		i := (g.Primary + n) % node.Size
+		if err := terminate(ctx, g.Replicas[i]); err != nil {
 			return err
 		}
-		if err := g.startReplica(i); err != nil {
+		if err := g.Start(i); err != nil {
 			return err
 		}
-		if err := awaitReady(ctx, g.replicas[:]...); err != nil {
+		if err := awaitReady(ctx, g.Replicas...); err != nil {
 			return err
 		}
 	}

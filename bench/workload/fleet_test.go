@@ -66,7 +66,7 @@ func TestFleetCountsTheLeasesOfSuspendedWorkers(t *testing.T) {
 	err := observe(ctx, &out, func(etcd string) error {
 		b.etcd = etcd
 		f, err := b.startWorkers(ctx, seedWorkers, false)
-		defer f.stop()
+		defer f.Stop()
 		if err != nil {
 			return err
 		}

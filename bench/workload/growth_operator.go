@@ -7,9 +7,9 @@ import (
 	"path/filepath"
 
 	"github.com/understudy-rpc/understudy"
-	"github.com/understudy-rpc/understudy/bench/growthnode"
 	"github.com/understudy-rpc/understudy/bench/internal/cli"
 	"github.com/understudy-rpc/understudy/bench/jobs"
+	"github.com/understudy-rpc/understudy/bench/node"
 )
 
 // startShards starts a service with the shards s1 and s2, and returns s1, which owns all slots.
@@ -102,7 +102,7 @@ func (t *growthTrial) measureMigration(ctx context.Context, rows int) error {
 		if err := s.restart(ctx, "-migrate"); err != nil {
 			return err
 		}
-		return s.await(ctx, func(r growthnode.Report) bool { return r.Migrated })
+		return s.await(ctx, func(r node.Report) bool { return r.Migrated })
 	})
 }
 

@@ -9,6 +9,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/bench/growthnode"
 	"github.com/understudy-rpc/understudy/bench/jobs"
+	"github.com/understudy-rpc/understudy/bench/node"
 )
 
 func (t *growthTrial) measureWaits(ctx context.Context, n int) error {
@@ -42,7 +43,7 @@ func (t *growthTrial) measureWaiters(ctx context.Context, operation string, n in
 			}
 		})
 	}
-	if err := s.await(ctx, func(r growthnode.Report) bool { return r.Takes >= int64(n) }); err != nil {
+	if err := s.await(ctx, func(r node.Report) bool { return r.Runs >= int64(n) }); err != nil {
 		return err
 	}
 

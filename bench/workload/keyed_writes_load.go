@@ -15,7 +15,6 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/understudy-rpc/understudy/bench/internal/cli"
-	"github.com/understudy-rpc/understudy/bench/keynode"
 	"github.com/understudy-rpc/understudy/bench/kv"
 )
 
@@ -45,12 +44,9 @@ var errLoadStopped = errors.New("the load was stopped")
 
 // startLoad returns a load that the caller must stop, and a context that ends if a call fails.
 func (g *keyGroup) startLoad(ctx context.Context, name string, callers, replySize int) (context.Context, *keyLoad) {
-	l := &keyLoad{began: time.Now()}
+	l := &keyLoad{conns: g.conns, began: time.Now()}
 	l.ctx, l.cancel = context.WithCancelCause(ctx)
-	l.entry.Store(int64(g.primary))
-	for _, m := range g.members {
-		l.conns = append(l.conns, m.conn)
-	}
+	l.entry.Store(int64(g.Primary))
 
 	for i := range callers {
 		c := &keyCaller{request: &kv.Record{Key: fmt.Sprint(name, i), Value: make([]byte, replySize)}}
@@ -88,7 +84,7 @@ func (l *keyLoad) call(ctx context.Context, c *keyCaller, n int) error {
 	for {
 		entry := l.entry.Load()
 		reply := new(kv.Record)
-		err := l.conns[entry].Invoke(ctx, keynode.CountMethod, c.request, reply)
+		err := l.conns[entry].Invoke(ctx, countMethod, c.request, reply)
 		if err == nil {
 			return cli.ErrorIf(reply.GetKey() != fmt.Sprint(n), "call %s has got the count %s", key, reply.GetKey())
 		}

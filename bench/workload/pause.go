@@ -177,7 +177,7 @@ func (b *pauseBench) runTrial(
 	defer cancel()
 
 	g, err := startPauseFleet(ctx, b.etcd, failureTimeout)
-	defer g.stop()
+	defer g.Stop()
 	if err != nil {
 		return nil, err
 	}

@@ -22,12 +22,11 @@ import (
 	"github.com/understudy-rpc/understudy/test/harness/stock"
 )
 
-// LogReplicaName is the command that runs [LogReplica].
-const LogReplicaName = "log-replica"
+const logReplicaName = "log-replica"
 
-// LogReplica runs a replica for the part clients of the benchmark pause. args are flags of
-// server.Main.
-func LogReplica(args []string, out, _ io.Writer) error {
+// runLogReplica runs a replica for the part clients of the benchmark pause, whose group the harness
+// of the suite clients drives. args are flags of server.Main.
+func runLogReplica(args []string, out, _ io.Writer) error {
 	os.Args = append([]string{os.Args[0]}, args...)
 	agent := new(stock.Agent)
 	server.Main("log", stock.Tables(), stock.Register, server.WithServerOptions(agent.ServerOptions()...),
@@ -128,7 +127,7 @@ func (b *pauseBench) runClientTrial(ctx context.Context, trial clientTrial) (map
 	}
 	service := filepath.Base(dir)
 	g, err := stock.NewGroup(stock.Config{Service: service, Etcd: b.etcd, Dir: dir, Clients: b.dir,
-		Args: func(int) []string { return []string{LogReplicaName, "-monitoring", "off"} }})
+		Args: func(int) []string { return []string{logReplicaName, "-monitoring", "off"} }})
 	if err != nil {
 		return nil, err
 	}

@@ -14,7 +14,7 @@ import (
 // killBoth kills the primary with its memory holder, as the OOM killer does.
 func killBoth(ctx context.Context, g *pauseFleet) error {
 	// The holder goes first. It would otherwise free the memory, as after a kill of the primary.
-	if holder := process.FindHolder(g.primary.PID()); holder != 0 {
+	if holder := process.FindHolder(g.Replicas[g.Primary].PID()); holder != 0 {
 		if err := syscall.Kill(holder, syscall.SIGKILL); err != nil {
 			return err
 		}
@@ -26,7 +26,7 @@ func killBoth(ctx context.Context, g *pauseFleet) error {
 }
 
 func panicPrimary(ctx context.Context, g *pauseFleet) error {
-	_, err := g.primary.Call(ctx, pausenode.Command{Do: pausenode.DoPanic})
+	err := g.Tell(ctx, g.Primary, pausenode.DoPanic)
 	return cli.ErrorIf(!errors.Is(err, process.ErrExited), "the primary has survived a panic: %v", err)
 }
 
@@ -36,17 +36,17 @@ func stockTrial(name string) pauseTrial {
 		if err := g.awaitFormed(ctx); err != nil {
 			return nil, err
 		}
-		entry := g.primary
-		addrs := []string{g.addrs[entry]}
-		for _, backup := range g.backups {
-			addrs = append(addrs, g.addrs[backup])
+		entry := g.Primary
+		addrs := []string{g.Addrs[entry]}
+		for _, backup := range g.Backups() {
+			addrs = append(addrs, g.Addrs[backup])
 		}
 
 		client, err := g.startLoad(ctx, pausenode.DoWrite, fewSessions, "-stock", strings.Join(addrs, ","))
 		if err != nil {
 			return nil, err
 		}
-		if g.primary != entry {
+		if g.Primary != entry {
 			return nil, errors.New("the primary has changed before the kill")
 		}
 		return measureDisturbance(ctx, g, client, name, killPrimary)

@@ -7,6 +7,8 @@ import (
 	"time"
 
 	"github.com/understudy-rpc/understudy/bench/internal/cli"
+	"github.com/understudy-rpc/understudy/bench/meter"
+	"github.com/understudy-rpc/understudy/bench/node"
 	"github.com/understudy-rpc/understudy/bench/pausenode"
 )
 
@@ -20,7 +22,7 @@ type pauseTrial func(context.Context, *pauseFleet) (map[string]float64, error)
 type disturbance func(context.Context, *pauseFleet) error
 
 func killPrimary(_ context.Context, g *pauseFleet) error {
-	g.primary.KillAndWait()
+	g.Kill(g.Primary)
 	return nil
 }
 
@@ -30,24 +32,23 @@ func suspendPrimary(ctx context.Context, g *pauseFleet) error {
 	if err := cli.Pause(ctx, rand.N(250*time.Millisecond)); err != nil {
 		return err
 	}
-	return g.primary.Stop()
+	return g.Replicas[g.Primary].Stop()
 }
 
 func handOver(ctx context.Context, g *pauseFleet) error {
-	_, err := askPauseNode(ctx, g.primary, pausenode.Command{Do: pausenode.DoHandover})
-	return err
+	return g.Tell(ctx, g.Primary, node.DoHandover)
 }
 
 func inMilliseconds(d time.Duration) float64 { return d.Seconds() * 1e3 }
 
 // endLoad ends a client's load, and returns the latencies of the calls that have ended after since.
-func endLoad(ctx context.Context, client *pauseNode, since time.Time) (pausenode.Report, error) {
-	return askPauseNode(ctx, client, pausenode.Command{Do: pausenode.DoEndLoad, Since: since})
+func endLoad(ctx context.Context, client *pauseClient, since time.Time) (pausenode.Report, error) {
+	return node.Ask(ctx, client, pausenode.Command{Do: pausenode.DoEndLoad, Since: since})
 }
 
 // measureDisturbance returns the slowest call of a client's load, as the figure name_pause_ms.
 func measureDisturbance(
-	ctx context.Context, g *pauseFleet, client *pauseNode, name string, disturb disturbance,
+	ctx context.Context, g *pauseFleet, client *pauseClient, name string, disturb disturbance,
 ) (map[string]float64, error) {
 	at := time.Now()
 	if err := disturb(ctx, g); err != nil {
@@ -86,7 +87,7 @@ func withRows(name string, mib int, hugePages bool, trial pauseTrial) pauseTrial
 		if err != nil {
 			return nil, err
 		}
-		if _, err := askPauseNode(ctx, filler, pausenode.Command{Do: pausenode.DoFill, MiB: mib}); err != nil {
+		if _, err := node.Ask(ctx, filler, pausenode.Command{Do: pausenode.DoFill, MiB: mib}); err != nil {
 			return nil, err
 		}
 
@@ -94,14 +95,16 @@ func withRows(name string, mib int, hugePages bool, trial pauseTrial) pauseTrial
 			if err := g.awaitFormed(ctx); err != nil {
 				return nil, err
 			}
-			if _, err := askPauseNode(ctx, g.primary, pausenode.Command{Do: pausenode.DoHugePages}); err != nil {
+			if err := g.Tell(ctx, g.Primary, pausenode.DoHugePages); err != nil {
 				return nil, err
 			}
 		}
 
 		// Reading the totals walks the page tables, so it must not overlap with the load.
-		memory, err := askPauseNode(ctx, g.primary, pausenode.Command{Do: pausenode.DoMemory})
-		if err != nil {
+		pid := g.Replicas[g.Primary].PID()
+		resident, residentErr := meter.ReadSize(pid, "smaps_rollup", "Rss")
+		huge, hugeErr := meter.ReadSize(pid, "smaps_rollup", "AnonHugePages")
+		if err := errors.Join(residentErr, hugeErr); err != nil {
 			return nil, err
 		}
 
@@ -109,8 +112,8 @@ func withRows(name string, mib int, hugePages bool, trial pauseTrial) pauseTrial
 		if err != nil {
 			return nil, err
 		}
-		values[name+"_resident_mib"] = float64(memory.ResidentMiB)
-		values[name+"_in_huge_pages_mib"] = float64(memory.HugeMiB)
+		values[name+"_resident_mib"] = float64(resident >> 20)
+		values[name+"_in_huge_pages_mib"] = float64(huge >> 20)
 		return values, nil
 	}
 }
@@ -126,12 +129,12 @@ func readsTrial(ctx context.Context, g *pauseFleet) (map[string]float64, error) 
 	values := map[string]float64{}
 	for _, step := range []struct {
 		name   string
-		hangs  *pauseNode
+		hangs  *node.Replica
 		settle time.Duration
 	}{
 		{name: "healthy_read"},
-		{name: "hung_backup_read", hangs: g.backups[0]},
-		{name: "below_floor_read", hangs: g.backups[1], settle: readWindow},
+		{name: "hung_backup_read", hangs: g.Replicas[g.Backups()[0]]},
+		{name: "below_floor_read", hangs: g.Replicas[g.Backups()[1]], settle: readWindow},
 	} {
 		since := time.Now().Add(step.settle)
 		if step.hangs != nil {
@@ -151,7 +154,7 @@ func readsTrial(ctx context.Context, g *pauseFleet) (map[string]float64, error) 
 		values[step.name+"_p99_ms"] = inMilliseconds(r.P99)
 		values[step.name+"_slowest_ms"] = inMilliseconds(r.Slowest)
 
-		if _, err := askPauseNode(ctx, client, pausenode.Command{Do: pausenode.DoRead}); err != nil {
+		if _, err := node.Ask(ctx, client, pausenode.Command{Do: pausenode.DoRead}); err != nil {
 			return nil, err
 		}
 	}
