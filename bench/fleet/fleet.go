@@ -167,6 +167,14 @@ func StopAll(fleets []*Fleet) {
 	stopping.Wait()
 }
 
+// CheckAll calls Check for each fleet.
+func CheckAll(ctx context.Context, fleets []*Fleet) (err error) {
+	for _, f := range fleets {
+		err = errors.Join(err, f.Check(ctx))
+	}
+	return err
+}
+
 // join sends the member list to each Raft server.
 func (f *Fleet) join(ctx context.Context, timeout time.Duration) error {
 	v, err := f.Await(ctx, func(View) error { return nil })

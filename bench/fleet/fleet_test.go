@@ -8,25 +8,14 @@ import (
 	"time"
 
 	"github.com/understudy-rpc/understudy/bench/control"
+	"github.com/understudy-rpc/understudy/bench/internal/benchtest"
 	"github.com/understudy-rpc/understudy/bench/system"
-	"github.com/understudy-rpc/understudy/test/harness/etcdnode"
 )
 
 func TestNestedCallsExecuteInBothServices(t *testing.T) {
-	if testing.Short() {
-		t.Skip("starts etcd and ten processes")
-	}
-	etcd, err := etcdnode.Start(t.Context(), etcdnode.Config{})
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer func() {
-		if err := etcd.Stop(); err != nil {
-			t.Error(err)
-		}
-	}()
+	etcd := benchtest.StartEtcd(t)
 	cfg := Config{Replicas: 3, Request: system.MinRequest, Deadline: 10 * time.Second}
-	fleets, err := StartAll(t.Context(), []string{"nested-plain", "nested", "nested-hashicorp"}, cfg, etcd.Addr)
+	fleets, err := StartAll(t.Context(), []string{"nested-plain", "nested", "nested-hashicorp"}, cfg, etcd)
 	defer StopAll(fleets)
 	if err != nil {
 		t.Fatal(err)
@@ -43,22 +32,11 @@ func TestNestedCallsExecuteInBothServices(t *testing.T) {
 
 // Runs a fleet with several sessions, several groups and think time.
 func TestMultipleSessionsAndGroups(t *testing.T) {
-	if testing.Short() {
-		t.Skip("starts etcd and four processes")
-	}
-	etcd, err := etcdnode.Start(t.Context(), etcdnode.Config{})
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer func() {
-		if err := etcd.Stop(); err != nil {
-			t.Error(err)
-		}
-	}()
+	etcd := benchtest.StartEtcd(t)
 	s, _ := system.Find("reflected")
 	cfg := Config{Replicas: 2, Request: system.MinRequest, Deadline: 10 * time.Second, Sessions: 2, Groups: 2,
 		Think: time.Millisecond}
-	f, err := Start(t.Context(), s, cfg, etcd.Addr)
+	f, err := Start(t.Context(), s, cfg, etcd)
 	defer f.Stop()
 	if err != nil {
 		t.Fatal(err)
@@ -75,21 +53,10 @@ func TestMultipleSessionsAndGroups(t *testing.T) {
 // Passive backups do not execute calls, so the check compares their log positions, not their
 // states.
 func TestPassiveAndDiskSystems(t *testing.T) {
-	if testing.Short() {
-		t.Skip("starts etcd and twelve processes")
-	}
-	etcd, err := etcdnode.Start(t.Context(), etcdnode.Config{})
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer func() {
-		if err := etcd.Stop(); err != nil {
-			t.Error(err)
-		}
-	}()
+	etcd := benchtest.StartEtcd(t)
 	for _, name := range []string{"passive", "async", "sync"} {
 		s, _ := system.Find(name)
-		f, err := Start(t.Context(), s, Config{Replicas: 3, Request: 100, Deadline: 10 * time.Second}, etcd.Addr)
+		f, err := Start(t.Context(), s, Config{Replicas: 3, Request: 100, Deadline: 10 * time.Second}, etcd)
 		defer f.Stop()
 		if err != nil {
 			t.Fatal(err)

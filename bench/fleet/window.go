@@ -18,7 +18,6 @@ type Load struct {
 	Callers int           // each has one call in flight
 	Rate    float64       // calls per second, with Poisson arrivals
 	WarmUp  time.Duration // unmeasured load before the window
-	Rest    time.Duration // time without calls between the warm-up and the window
 	For     time.Duration
 }
 
@@ -113,9 +112,6 @@ func (f *Fleet) Window(ctx context.Context, callers int, warmUp, d time.Duration
 func (f *Fleet) Measure(ctx context.Context, l Load) (Window, error) {
 	_, v, err := f.generate(ctx, l, l.WarmUp)
 	if err != nil {
-		return Window{}, err
-	}
-	if err := cli.Pause(ctx, l.Rest); err != nil {
 		return Window{}, err
 	}
 	started := time.Now()

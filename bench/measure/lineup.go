@@ -43,6 +43,18 @@ func StartLineup(
 // Stop stops all systems.
 func (l *Lineup) Stop() { fleet.StopAll(l.Fleets) }
 
+// PrintNotes prints the notes as comments, and names each system that has lost a server for a time.
+func (l *Lineup) PrintNotes(out io.Writer) {
+	for _, note := range l.Notes {
+		fmt.Fprintf(out, "# %s\n", note)
+	}
+	for _, f := range l.Fleets {
+		if f.Rejoined {
+			fmt.Fprintf(out, "# The figures of %s include an eviction or a failover.\n", f.System.Name)
+		}
+	}
+}
+
 func (l *Lineup) note(format string, args ...any) {
 	text := strings.ReplaceAll(fmt.Sprintf(format, args...), "\n", " ")
 	l.Notes = append(l.Notes, text)
@@ -88,11 +100,7 @@ func (l *Lineup) Measure(ctx context.Context, rounds int, load fleet.Load) (Wind
 	if len(all) == 0 {
 		return nil, errNoWindow
 	}
-	var err error
-	for _, f := range l.Fleets {
-		err = errors.Join(err, f.Check(ctx))
-	}
-	return all, err
+	return all, fleet.CheckAll(ctx, l.Fleets)
 }
 
 var errNoWindow = errors.New("no valid window; the machine may be too busy")

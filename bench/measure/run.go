@@ -23,9 +23,7 @@ type runner struct {
 	cfg      Plan
 	progress io.Writer
 	report   Result
-	etcd     *etcdnode.Node
-	fleets   []*fleet.Fleet // the first is plain gRPC
-	plain    *fleet.Fleet
+	lineup   *Lineup // the first system is plain gRPC
 }
 
 // run starts all systems and measures them in rounds. Each window lies between two plain gRPC
@@ -37,35 +35,33 @@ func (b *runner) run(ctx context.Context) (err error) {
 		}
 	}
 	b.report.Begun, b.report.LoadBefore = time.Now(), meter.LoadAverage()
-	if b.etcd, err = etcdnode.Start(ctx, etcdnode.Config{}); err != nil {
-		return err
-	}
-	defer func() { err = errors.Join(err, b.etcd.Stop()) }()
-	b.fleets, err = fleet.StartAll(ctx, append([]string{system.All[0].Name}, b.cfg.Systems...), b.cfg.Config,
-		b.etcd.Addr)
-	defer fleet.StopAll(b.fleets)
+	etcd, err := etcdnode.Start(ctx, etcdnode.Config{})
 	if err != nil {
 		return err
 	}
-	b.plain = b.fleets[0]
+	defer func() { err = errors.Join(err, etcd.Stop()) }()
+	names := append([]string{system.All[0].Name}, b.cfg.Systems...)
+	b.lineup, err = StartLineup(ctx, names, b.cfg.Config, etcd.Addr, b.progress)
+	defer b.lineup.Stop()
+	if err != nil {
+		return err
+	}
 	if err := b.rounds(ctx); err != nil {
 		return err
 	}
 	if b.cfg.Profile != "" {
 		for _, callers := range b.cfg.Callers {
-			for _, f := range b.fleets {
+			for _, f := range b.lineup.Fleets {
 				if err := b.profile(ctx, f, callers); err != nil {
 					return err
 				}
 			}
 		}
 	}
+	b.report.Notes = b.lineup.Notes
 	b.report.LoadAfter = meter.LoadAverage()
 	b.report.Took = time.Since(b.report.Begun)
-	for _, f := range b.fleets {
-		err = errors.Join(err, f.Check(ctx))
-	}
-	return errors.Join(err, b.report.checkComplete())
+	return errors.Join(fleet.CheckAll(ctx, b.lineup.Fleets), b.report.checkComplete())
 }
 
 // rounds runs the configured number of rounds, or stops when the next would exceed the time budget.
@@ -87,21 +83,22 @@ func (b *runner) rounds(ctx context.Context) error {
 
 // round takes one window of each system: plain, system, plain, system, …, plain.
 func (b *runner) round(ctx context.Context, number, callers int) error {
-	before, err := b.plain.Window(ctx, callers, b.cfg.WarmUp, b.cfg.Window)
+	plain := b.lineup.Fleets[0]
+	before, err := plain.Window(ctx, callers, b.cfg.WarmUp, b.cfg.Window)
 	if err != nil {
 		return err
 	}
 	repeats := 0
-	for i := 1; i < len(b.fleets); {
-		f := b.fleets[i]
+	for i := 1; i < len(b.lineup.Fleets); {
+		f := b.lineup.Fleets[i]
 		w, err := f.Window(ctx, callers, b.cfg.WarmUp, b.cfg.Window)
 		if err != nil && !errors.Is(err, fleet.ErrDisturbed) {
-			b.note("restarted %s at %d callers: %.200v", f.System.Name, callers, err)
-			if err := b.restart(ctx, i); err != nil {
+			b.lineup.note("restarted %s at %d callers: %.200v", f.System.Name, callers, err)
+			if err := b.lineup.restart(ctx, i); err != nil {
 				return err
 			}
 		}
-		after, plainErr := b.plain.Window(ctx, callers, b.cfg.WarmUp, b.cfg.Window)
+		after, plainErr := plain.Window(ctx, callers, b.cfg.WarmUp, b.cfg.Window)
 		if plainErr != nil {
 			return plainErr
 		}
@@ -116,31 +113,14 @@ func (b *runner) round(ctx context.Context, number, callers int) error {
 				before = after
 				continue
 			}
-			b.note("%s has no valid window in round %d at %d callers; the machine is too busy", f.System.Name, number+1,
-				callers)
+			b.lineup.note("%s has no valid window in round %d at %d callers; the machine is too busy",
+				f.System.Name, number+1, callers)
 		}
 		before = after
 		i++
 		repeats = 0
 	}
 	return nil
-}
-
-// note prints a caveat and adds it to the report.
-func (b *runner) note(format string, args ...any) {
-	text := fmt.Sprintf(format, args...)
-	b.report.Notes = append(b.report.Notes, text)
-	fmt.Fprintln(b.progress, text)
-}
-
-// restart replaces a failed fleet, such as one whose client is connected to a former leader.
-func (b *runner) restart(ctx context.Context, i int) (err error) {
-	if ctx.Err() != nil {
-		return context.Cause(ctx)
-	}
-	b.fleets[i].Stop()
-	b.fleets[i], err = fleet.Start(ctx, b.fleets[i].System, b.cfg.Config, b.etcd.Addr)
-	return err
 }
 
 // checkComplete returns nil if every system has a window for every caller count.

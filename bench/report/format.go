@@ -2,13 +2,7 @@ package report
 
 import (
 	"fmt"
-	"time"
 )
-
-// Milliseconds formats d in milliseconds, with one decimal and no unit.
-func Milliseconds(d time.Duration) string {
-	return fmt.Sprintf("%.1f", float64(d)/float64(time.Millisecond))
-}
 
 // Number formats v with about three significant digits, and 0 as "-".
 func Number(v float64) string {

@@ -16,7 +16,6 @@ import (
 	"github.com/understudy-rpc/understudy/bench/internal/cli"
 	"github.com/understudy-rpc/understudy/bench/internal/stats"
 	"github.com/understudy-rpc/understudy/bench/system"
-	"github.com/understudy-rpc/understudy/test/harness/etcdnode"
 	"github.com/understudy-rpc/understudy/test/harness/s3proc"
 )
 
@@ -51,7 +50,7 @@ type backupBench struct {
 //   - base_added_memory_mib: The replica's peak resident set size, less that of one without an
 //     archive. It includes the buffer of entries.
 //   - base_upload_lag_p99_x_interval: The lag while the base is uploaded.
-func Backup(args []string, out, errOut io.Writer) (err error) {
+func Backup(args []string, out, errOut io.Writer) error {
 	b := backupBench{out: out, progress: errOut}
 	if err := b.parse(args); err != nil {
 		return err
@@ -76,13 +75,13 @@ func Backup(args []string, out, errOut io.Writer) (err error) {
 		b.location = "s3://" + s3proc.Bucket
 	}
 
-	etcd, err := etcdnode.Start(ctx, etcdnode.Config{})
-	if err != nil {
-		return err
-	}
-	defer func() { err = errors.Join(err, etcd.Stop()) }()
-	b.etcd = etcd.Addr
+	return withEtcd(ctx, func(etcd string) error {
+		b.etcd = etcd
+		return b.measure(ctx)
+	})
+}
 
+func (b *backupBench) measure(ctx context.Context) error {
 	if b.rounds > 0 {
 		if err := b.measureCalls(ctx); err != nil {
 			return err

@@ -14,7 +14,6 @@ import (
 	"github.com/understudy-rpc/understudy/bench/internal/cli"
 	"github.com/understudy-rpc/understudy/bench/internal/stats"
 	"github.com/understudy-rpc/understudy/bench/measure"
-	"github.com/understudy-rpc/understudy/test/harness/etcdnode"
 )
 
 const (
@@ -29,6 +28,13 @@ type broadcast struct {
 	out, progress       io.Writer
 	etcd                string
 	profile             string // output directory; empty disables profiling
+}
+
+func (b *broadcast) parts() []benchPart {
+	return []benchPart{
+		{"many", b.measureMany}, {"few", b.measureFew}, {"stalled", b.measureStalled},
+		{"saturated", b.measureSaturated},
+	}
 }
 
 // Broadcast prints the cost of subscribers as name=value lines.
@@ -56,48 +62,26 @@ type broadcast struct {
 //   - saturated_write_p99_ms: The time until the caller has its reply, for comparison.
 //
 // BENCHFLAGS='-only stalled' selects among the parts many, few, stalled and saturated.
-func Broadcast(args []string, out, errOut io.Writer) (err error) {
+func Broadcast(args []string, out, errOut io.Writer) error {
 	b := &broadcast{out: out, progress: errOut}
-	only := ""
-	if err := cli.Parse("broadcast", args, errOut, func(f *flag.FlagSet) {
+	parts, err := parseParts("broadcast", args, errOut, b.parts, func(f *flag.FlagSet) {
 		f.IntVar(&b.subscribers, "subscribers", 1000, "number of subscribers; a tenth of it is that of the connections")
 		f.IntVar(&b.rounds, "rounds", 9, "number of measurement windows per system")
 		f.DurationVar(&b.window, "window", time.Second, "duration of one measurement window")
 		f.StringVar(&b.profile, "profile", "", "write CPU profiles of the part many to this `directory`")
-		f.StringVar(&only, "only", "", "measure only this `part`: many, few, stalled or saturated")
 	}, func() error {
-		return cli.ErrorIf(b.subscribers < 10 || b.rounds < 1 || b.window <= 0 ||
-			!slices.Contains([]string{"", "many", "few", "stalled", "saturated"}, only), "a flag is out of range")
-	}); err != nil {
-		return err
-	}
-	ctx, cancel := cli.Interruptible(20 * time.Minute)
-	defer cancel()
-	etcd, err := etcdnode.Start(ctx, etcdnode.Config{})
+		return cli.ErrorIf(b.subscribers < 10 || b.rounds < 1 || b.window <= 0, "a flag is out of range")
+	})
 	if err != nil {
 		return err
 	}
-	defer func() { err = errors.Join(err, etcd.Stop()) }()
-	b.etcd = etcd.Addr
-	for _, part := range []struct {
-		name    string
-		measure func(context.Context) error
-	}{
-		{"many", b.measureMany},
-		{"few", b.measureFew},
-		{"stalled", b.measureStalled},
-		{"saturated", b.measureSaturated},
-	} {
-		if only != "" && only != part.name {
-			continue
-		}
-		began := time.Now()
-		if err := part.measure(ctx); err != nil {
-			return fmt.Errorf("%s: %w", part.name, err)
-		}
-		fmt.Fprintf(errOut, "%s took %.0f s\n", part.name, time.Since(began).Seconds())
-	}
-	return nil
+
+	ctx, cancel := cli.Interruptible(20 * time.Minute)
+	defer cancel()
+	return withEtcd(ctx, func(etcd string) error {
+		b.etcd = etcd
+		return runParts(ctx, parts)
+	})
 }
 
 // measureMany measures ten subscribers per connection: their CPU time, and a writer beside them.
@@ -113,7 +97,7 @@ func (b *broadcast) measureMany(ctx context.Context) error {
 		return err
 	}
 	b.printCPU(load, windows)
-	b.print(fmt.Sprint("backup_cpu_share_", load.Subscribers), "%.3f", perWindow(windows[0], backupShare))
+	b.print(fmt.Sprint("backup_cpu_share_", load.Subscribers), "%.3f", collectFigure(windows[0], backupShare))
 	if b.profile != "" {
 		if err := fleets[0].Profile(ctx, b.profile, 0, b.window/5, 5*b.window); err != nil {
 			return err
@@ -123,8 +107,8 @@ func (b *broadcast) measureMany(ctx context.Context) error {
 	if windows, err = b.alternate(ctx, fleets, 1, load); err != nil {
 		return err
 	}
-	b.print("active_write_p99_ms", "%.2f", perWindow(windows[0], writeP99))
-	b.print("plain_active_write_p99_ms", "%.2f", perWindow(windows[1], writeP99))
+	b.print("active_write_p99_ms", "%.2f", collectFigure(windows[0], writeP99))
+	b.print("plain_active_write_p99_ms", "%.2f", collectFigure(windows[1], writeP99))
 	return nil
 }
 
@@ -160,7 +144,7 @@ func (b *broadcast) measureStalled(ctx context.Context) error {
 		return err
 	}
 	fmt.Fprintf(b.progress, "p99: %.2f ms, without subscribers %.2f ms\n",
-		stats.Median(perWindow(windows[0], writeP99)), stats.Median(perWindow(windows[1], writeP99)))
+		stats.Median(collectFigure(windows[0], writeP99)), stats.Median(collectFigure(windows[1], writeP99)))
 	b.print("write_p99_x_no_subscribers", "%.2f", ratioPerRound(windows, writeP99))
 	return nil
 }
@@ -200,16 +184,16 @@ func (b *broadcast) measureSaturated(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	b.print("saturated_events_per_second", "%.0f", perWindow(windows[0], func(w fleet.Window) float64 {
+	b.print("saturated_events_per_second", "%.0f", collectFigure(windows[0], func(w fleet.Window) float64 {
 		return float64(w.Deliveries) / w.Elapsed.Seconds()
 	}))
-	b.print("saturated_lag_p50_ms", "%.1f", perWindow(windows[0], func(w fleet.Window) float64 {
+	b.print("saturated_lag_p50_ms", "%.1f", collectFigure(windows[0], func(w fleet.Window) float64 {
 		return w.LagP50.Seconds() * 1000
 	}))
-	b.print("saturated_lag_p99_ms", "%.1f", perWindow(windows[0], func(w fleet.Window) float64 {
+	b.print("saturated_lag_p99_ms", "%.1f", collectFigure(windows[0], func(w fleet.Window) float64 {
 		return w.LagP99.Seconds() * 1000
 	}))
-	b.print("saturated_write_p99_ms", "%.1f", perWindow(windows[0], writeP99))
+	b.print("saturated_write_p99_ms", "%.1f", collectFigure(windows[0], writeP99))
 	return nil
 }
 
@@ -275,7 +259,7 @@ func (b *broadcast) alternate(
 func (b *broadcast) printCPU(load control.FeedLoad, windows [][]fleet.Window) {
 	for _, all := range windows {
 		part := func(cpu func(fleet.Window) time.Duration) float64 {
-			return stats.Median(perWindow(all, func(w fleet.Window) float64 {
+			return stats.Median(collectFigure(all, func(w fleet.Window) float64 {
 				return stats.Microseconds(cpu(w)) / float64(w.Deliveries)
 			}))
 		}
@@ -301,17 +285,9 @@ func backupShare(w fleet.Window) float64 { return w.Backups.CPU().Seconds() / w.
 // writeP99 is in milliseconds.
 func writeP99(w fleet.Window) float64 { return w.P99.Seconds() * 1000 }
 
-// perWindow returns a figure of each window.
-func perWindow(windows []fleet.Window, figure func(fleet.Window) float64) (values []float64) {
-	for _, w := range windows {
-		values = append(values, figure(w))
-	}
-	return values
-}
-
 // ratioPerRound divides the first fleet's figure by the second's, in each round.
 func ratioPerRound(windows [][]fleet.Window, figure func(fleet.Window) float64) []float64 {
-	values := perWindow(windows[0], figure)
+	values := collectFigure(windows[0], figure)
 	for round, w := range windows[1] {
 		values[round] /= figure(w)
 	}

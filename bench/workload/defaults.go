@@ -3,7 +3,6 @@ package workload
 import (
 	"cmp"
 	"context"
-	"errors"
 	"flag"
 	"fmt"
 	"io"
@@ -88,25 +87,19 @@ func (d *defaultsRun) parts() (parts []benchPart) {
 //     ratio; also with b.
 func Defaults(args []string, out, errOut io.Writer) error {
 	d := &defaultsRun{out: out, progress: errOut}
-	var only string
-	var parts []benchPart
-	err := cli.Parse("defaults", args, errOut, func(f *flag.FlagSet) {
-		onlyVar(f, &only, d.parts())
+	parts, err := parseParts("defaults", args, errOut, d.parts, func(f *flag.FlagSet) {
 		f.IntVar(&d.rounds, "rounds", 12, "number of windows per system and load")
 		f.DurationVar(&d.window, "window", 500*time.Millisecond, windowUsage)
 		f.IntVar(&d.records, "records", 100_000, "number of YCSB records; the number of operations is proportional")
-	}, func() (err error) {
-		parts, err = selectParts(only, d.parts())
-		return errors.Join(err, cli.ErrorIf(d.rounds < 1 || d.window <= 0 || d.records < d.rounds,
-			"-rounds and -window must be positive, and -records at least -rounds"))
+	}, func() error {
+		return cli.ErrorIf(d.rounds < 1 || d.window <= 0 || d.records < d.rounds,
+			"-rounds and -window must be positive, and -records at least -rounds")
 	})
 	if err != nil {
 		return err
 	}
 
-	ctx, cancel := cli.Interruptible(time.Hour)
-	defer cancel()
-	return observe(ctx, out, func(etcd string) error {
+	return observe(time.Hour, out, func(ctx context.Context, etcd string) error {
 		d.etcd = etcd
 		return runParts(ctx, parts)
 	})
@@ -132,9 +125,7 @@ func (d *defaultsRun) measureCPU(ctx context.Context, l cpuLoad, system, baselin
 		load.For *= 4 // includes the work that a replica does once a second
 	}
 	windows, err := lineup.Measure(ctx, d.rounds, load)
-	for _, note := range lineup.Notes {
-		fmt.Fprintf(d.out, "# %s\n", note)
-	}
+	lineup.PrintNotes(d.out)
 	if err != nil {
 		return err
 	}
@@ -180,11 +171,7 @@ func (d *defaultsRun) measureYCSB(ctx context.Context) error {
 		printEstimate(d.out, "ycsb_"+w.name+"_x_baseline", perSecond(ours)/perSecond(theirs), low, high)
 	}
 
-	for _, f := range lineup.Fleets {
-		if f.Rejoined {
-			fmt.Fprintf(d.out, "# The figures of %s include an eviction or a failover.\n", f.System.Name)
-		}
-	}
+	lineup.PrintNotes(d.out)
 	return nil
 }
 

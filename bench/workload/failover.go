@@ -5,13 +5,11 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"slices"
 	"strings"
 	"time"
 
 	"github.com/understudy-rpc/understudy/bench/fleet"
 	"github.com/understudy-rpc/understudy/bench/system"
-	"github.com/understudy-rpc/understudy/test/harness/etcdnode"
 )
 
 const (
@@ -63,7 +61,7 @@ func (c *failoverCase) config() fleet.Config {
 // returns an error if a call fails. An empty program means the current executable.
 func measurePause(ctx context.Context, name, program string, progress io.Writer) (float64, error) {
 	c := &failoverCase{Fault: killed, system: name, runs: 1, program: program}
-	if err := c.run(ctx, progress); err != nil {
+	if err := withEtcd(ctx, func(etcd string) error { return c.runOn(ctx, etcd, progress) }); err != nil {
 		return 0, err
 	}
 
@@ -89,16 +87,6 @@ func (c *failoverCase) pauses() ([]float64, error) {
 		pauses = append(pauses, 1000*t.Gap.Slowest.Seconds())
 	}
 	return pauses, nil
-}
-
-// run runs the trials with an embedded etcd.
-func (c *failoverCase) run(ctx context.Context, progress io.Writer) (err error) {
-	etcd, err := etcdnode.Start(ctx, etcdnode.Config{})
-	if err != nil {
-		return err
-	}
-	defer func() { err = errors.Join(err, etcd.Stop()) }()
-	return c.runOn(ctx, etcd.Addr, progress)
 }
 
 // runOn runs the trials. After a failed trial it adds a note and replaces the fleet.
@@ -144,14 +132,3 @@ func (c *failoverCase) runOn(ctx context.Context, etcd string, progress io.Write
 	}
 	return nil
 }
-
-// sorted extracts one duration from each trial and sorts the results.
-func (c *failoverCase) sorted(of func(fleet.Trial) time.Duration) (all []time.Duration) {
-	for _, t := range c.trials {
-		all = append(all, of(t))
-	}
-	slices.Sort(all)
-	return all
-}
-
-func slowestCall(t fleet.Trial) time.Duration { return t.Gap.Slowest }

@@ -4,25 +4,14 @@ import (
 	"testing"
 
 	"github.com/understudy-rpc/understudy/bench/fleet"
+	"github.com/understudy-rpc/understudy/bench/internal/benchtest"
 	"github.com/understudy-rpc/understudy/bench/system"
-	"github.com/understudy-rpc/understudy/test/harness/etcdnode"
 )
 
 // After the primary is killed or stopped, another server takes over and all servers keep every
 // acknowledged call.
 func TestTrialMeasuresFailover(t *testing.T) {
-	if testing.Short() {
-		t.Skip("starts etcd and many processes")
-	}
-	etcd, err := etcdnode.Start(t.Context(), etcdnode.Config{})
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer func() {
-		if err := etcd.Stop(); err != nil {
-			t.Error(err)
-		}
-	}()
+	etcd := benchtest.StartEtcd(t)
 	for _, c := range []struct {
 		system string
 		kinds  []fleet.Fault
@@ -34,7 +23,7 @@ func TestTrialMeasuresFailover(t *testing.T) {
 		t.Run(c.system, func(t *testing.T) {
 			s, _ := system.Find(c.system)
 			f, err := fleet.Start(t.Context(), s, (&failoverCase{Fault: c.kinds[0], tight: c.tight}).config(),
-				etcd.Addr)
+				etcd)
 			defer f.Stop()
 			if err != nil {
 				t.Fatal(err)

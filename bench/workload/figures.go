@@ -3,6 +3,7 @@ package workload
 import (
 	"fmt"
 	"io"
+	"maps"
 	"slices"
 	"strconv"
 	"strings"
@@ -24,6 +25,31 @@ func printMedian(out io.Writer, name string, values []float64) {
 		low, high = stats.MedianInterval(values)
 	}
 	printEstimate(out, name, mid, low, high)
+}
+
+// collectFigure returns a figure of each result.
+func collectFigure[R any](results []R, figure func(R) float64) (values []float64) {
+	for _, r := range results {
+		values = append(values, figure(r))
+	}
+	return values
+}
+
+// figureSamples holds the values of each figure in several runs.
+type figureSamples map[string][]float64
+
+// add adds the figures of one run, and prints them as progress.
+func (s figureSamples) add(progress io.Writer, run int, values map[string]float64) {
+	for _, name := range slices.Sorted(maps.Keys(values)) {
+		fmt.Fprintf(progress, "run %d: %s %.2f\n", run+1, name, values[name])
+		s[name] = append(s[name], values[name])
+	}
+}
+
+func (s figureSamples) printMedians(out io.Writer) {
+	for _, name := range slices.Sorted(maps.Keys(s)) {
+		printMedian(out, name, s[name])
+	}
 }
 
 // figures holds the values of name=value lines, and records the names that were needed but absent.

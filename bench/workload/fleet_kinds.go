@@ -73,13 +73,6 @@ func measureInTurns[R any](
 	return results, failures
 }
 
-func collectFigure[R any](results []R, figure func(R) float64) (values []float64) {
-	for _, r := range results {
-		values = append(values, figure(r))
-	}
-	return values
-}
-
 // printRuns prints the median of a figure, and its value in each run.
 func printRuns[R any](out io.Writer, name string, results []R, figure func(R) float64) {
 	values := collectFigure(results, figure)

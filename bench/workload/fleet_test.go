@@ -29,7 +29,7 @@ func newSmallFleetBench(t *testing.T, out *strings.Builder) *fleetBench {
 
 func TestFleet(t *testing.T) {
 	var out strings.Builder
-	if err := newSmallFleetBench(t, &out).run(t.Context()); err != nil {
+	if err := newSmallFleetBench(t, &out).run(); err != nil {
 		t.Fatal(err)
 	}
 
@@ -60,10 +60,9 @@ func TestFleet(t *testing.T) {
 func TestFleetCountsTheLeasesOfSuspendedWorkers(t *testing.T) {
 	var out strings.Builder
 	b := newSmallFleetBench(t, &out)
-	ctx := t.Context()
 
 	var r recovery
-	err := observe(ctx, &out, func(etcd string) error {
+	err := observe(time.Hour, &out, func(ctx context.Context, etcd string) error {
 		b.etcd = etcd
 		f, err := b.startWorkers(ctx, seedWorkers, false)
 		defer f.Stop()

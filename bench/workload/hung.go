@@ -4,11 +4,11 @@ import (
 	"flag"
 	"fmt"
 	"io"
+	"slices"
 	"time"
 
+	"github.com/understudy-rpc/understudy/bench/fleet"
 	"github.com/understudy-rpc/understudy/bench/internal/cli"
-	"github.com/understudy-rpc/understudy/bench/internal/stats"
-	"github.com/understudy-rpc/understudy/bench/report"
 )
 
 // Hung is the measurement of the drill hung. It suspends the leaders of Understudy and of
@@ -36,7 +36,10 @@ func Hung(args []string, out, errOut io.Writer) error {
 		if len(c.trials) <= runs/2 {
 			return fmt.Errorf("%s completed only %d of %d trials", system, len(c.trials), runs)
 		}
-		fmt.Fprintf(out, "%s=%s\n", system, report.Milliseconds(stats.Quantile(c.sorted(slowestCall), 0.5)))
+
+		slowest := collectFigure(c.trials, func(t fleet.Trial) float64 { return inMilliseconds(t.Gap.Slowest) })
+		slices.Sort(slowest)
+		fmt.Fprintf(out, "%s=%.1f\n", system, slowest[(len(slowest)-1)/2])
 	}
 	return nil
 }

@@ -54,9 +54,7 @@ func Orders(args []string, out, errOut io.Writer) error {
 		return err
 	}
 
-	ctx, cancel := cli.Interruptible(time.Hour)
-	defer cancel()
-	return observe(ctx, out, func(etcd string) error { return o.measure(ctx, etcd) })
+	return observe(time.Hour, out, o.measure)
 }
 
 func (o *ordersRun) measure(ctx context.Context, etcd string) error {
@@ -87,11 +85,7 @@ func (o *ordersRun) measure(ctx context.Context, etcd string) error {
 		}
 	}
 
-	for _, f := range lineup.Fleets {
-		if f.Rejoined {
-			fmt.Fprintf(o.out, "# The figures of %s include an eviction or a failover.\n", f.System.Name)
-		}
-	}
+	lineup.PrintNotes(o.out)
 	o.print(times[0], times[1], times[2], times[3])
 	return nil
 }

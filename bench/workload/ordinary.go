@@ -2,7 +2,6 @@ package workload
 
 import (
 	"context"
-	"errors"
 	"flag"
 	"fmt"
 	"io"
@@ -50,23 +49,17 @@ func (o *ordinaryRun) parts() []benchPart {
 //     ordinary_H_primary_cpu_x_deterministic: The medians of their ratios in each round.
 func Ordinary(args []string, out, errOut io.Writer) error {
 	o := &ordinaryRun{out: out, progress: errOut}
-	var only string
-	var parts []benchPart
-	err := cli.Parse("ordinary", args, errOut, func(f *flag.FlagSet) {
-		onlyVar(f, &only, o.parts())
+	parts, err := parseParts("ordinary", args, errOut, o.parts, func(f *flag.FlagSet) {
 		f.IntVar(&o.rounds, "rounds", 12, "number of windows per system and handler")
 		f.DurationVar(&o.window, "window", time.Second, "duration of one window")
-	}, func() (err error) {
-		parts, err = selectParts(only, o.parts())
-		return errors.Join(err, cli.ErrorIf(o.rounds < 1 || o.window <= 0, "-rounds and -window must be positive"))
+	}, func() error {
+		return cli.ErrorIf(o.rounds < 1 || o.window <= 0, "-rounds and -window must be positive")
 	})
 	if err != nil {
 		return err
 	}
 
-	ctx, cancel := cli.Interruptible(time.Hour)
-	defer cancel()
-	return observe(ctx, out, func(etcd string) error {
+	return observe(time.Hour, out, func(ctx context.Context, etcd string) error {
 		o.etcd = etcd
 		return runParts(ctx, parts)
 	})
@@ -84,9 +77,7 @@ func (o *ordinaryRun) compare(
 	}
 
 	windows, err := lineup.Measure(ctx, rounds, fleet.Load{Callers: callers, WarmUp: o.window / 2, For: o.window})
-	for _, note := range lineup.Notes {
-		fmt.Fprintf(o.out, "# %s\n", note)
-	}
+	lineup.PrintNotes(o.out)
 	return windows, err
 }
 

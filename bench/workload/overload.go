@@ -74,9 +74,7 @@ func Overload(args []string, out, errOut io.Writer) error {
 		return err
 	}
 
-	ctx, cancel := cli.Interruptible(5*time.Minute + 100*r.window)
-	defer cancel()
-	return observe(ctx, out, func(etcd string) error {
+	return observe(5*time.Minute+100*r.window, out, func(ctx context.Context, etcd string) error {
 		r.etcd = etcd
 		return r.run(ctx, out)
 	})

@@ -8,6 +8,7 @@ import (
 	"io"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/understudy-rpc/understudy/bench/internal/cli"
 	"github.com/understudy-rpc/understudy/bench/meter"
@@ -20,30 +21,30 @@ type benchPart struct {
 	measure func(context.Context) error
 }
 
-func partNames(parts []benchPart) (names []string) {
-	for _, p := range parts {
-		names = append(names, p.name)
-	}
-	return names
-}
-
-// onlyVar declares the flag -only, whose default selects all parts.
-func onlyVar(f *flag.FlagSet, only *string, parts []benchPart) {
-	f.StringVar(only, "only", strings.Join(partNames(parts), ","), "comma-separated `parts` to run")
-}
-
-// selectParts returns the parts that the flag -only names, in their own order.
-func selectParts(only string, parts []benchPart) (selected []benchPart, err error) {
-	names := strings.Split(only, ",")
-	for _, name := range names {
-		err = errors.Join(err, cli.ErrorIf(!slices.Contains(partNames(parts), name), "unknown part %q", name))
+// parseParts is cli.Parse for a benchmark with parts. It adds the flag -only, and returns the parts
+// that it names, in their own order. It calls list again after parsing, so the parts may depend on
+// other flags.
+func parseParts(
+	name string, args []string, errOut io.Writer, list func() []benchPart, declare func(*flag.FlagSet),
+	check func() error,
+) (selected []benchPart, _ error) {
+	var known []string
+	for _, p := range list() {
+		known = append(known, p.name)
 	}
 
-	for _, p := range parts {
-		if slices.Contains(names, p.name) {
-			selected = append(selected, p)
+	var only string
+	err := cli.Parse(name, args, errOut, func(f *flag.FlagSet) {
+		f.StringVar(&only, "only", strings.Join(known, ","), "comma-separated `parts` to run")
+		declare(f)
+	}, func() (err error) {
+		names := strings.Split(only, ",")
+		for _, name := range names {
+			err = errors.Join(err, cli.ErrorIf(!slices.Contains(known, name), "unknown part %q", name))
 		}
-	}
+		selected = slices.DeleteFunc(list(), func(p benchPart) bool { return !slices.Contains(names, p.name) })
+		return errors.Join(err, check())
+	})
 	return selected, err
 }
 
@@ -60,18 +61,26 @@ func runParts(ctx context.Context, parts []benchPart) (err error) {
 	return err
 }
 
-// observe calls measure with the address of a new etcd. It then prints a line with the conditions
-// of the run: the machine, the revision, and the load of other processes.
-func observe(ctx context.Context, out io.Writer, measure func(etcd string) error) error {
-	cond := meter.Observe(ctx)
+// withEtcd calls measure with the address of a new etcd.
+func withEtcd(ctx context.Context, measure func(etcd string) error) error {
 	etcd, err := etcdnode.Start(ctx, etcdnode.Config{})
 	if err != nil {
 		return err
 	}
 	err = measure(etcd.Addr)
-	stopErr := etcd.Stop()
+	return errors.Join(err, etcd.Stop())
+}
+
+// observe calls measure with a new etcd, and a context that ends after the timeout or at an
+// interrupt. It then prints a line with the conditions of the run: the machine, the revision, and
+// the load of other processes.
+func observe(timeout time.Duration, out io.Writer, measure func(ctx context.Context, etcd string) error) error {
+	ctx, cancel := cli.Interruptible(timeout)
+	defer cancel()
+	cond := meter.Observe(ctx)
+	err := withEtcd(ctx, func(etcd string) error { return measure(ctx, etcd) })
 
 	cond.End(ctx)
 	_, printErr := fmt.Fprintf(out, "# %v\n", cond)
-	return errors.Join(err, stopErr, printErr)
+	return errors.Join(err, printErr)
 }

@@ -4,11 +4,8 @@ import (
 	"context"
 	"errors"
 	"flag"
-	"fmt"
 	"io"
-	"maps"
 	"os"
-	"slices"
 	"time"
 
 	"github.com/understudy-rpc/understudy/bench/fleet"
@@ -118,18 +115,13 @@ func (b *pauseBench) parts() []benchPart {
 // holders exit as orphans, so their CPU time counts as that of other processes.
 func Pause(args []string, out, errOut io.Writer) error {
 	b := &pauseBench{out: out, progress: errOut}
-	var only string
-	var parts []benchPart
-	err := cli.Parse("pause", args, errOut, func(f *flag.FlagSet) {
-		onlyVar(f, &only, b.parts())
+	parts, err := parseParts("pause", args, errOut, b.parts, func(f *flag.FlagSet) {
 		f.IntVar(&b.runs, "runs", 16, "number of trials per figure in the parts kill, hang, raft and handover")
 		f.IntVar(&b.slowRuns, "slow-runs", stats.MinSamples, "the same in the other parts with real faults")
 		f.IntVar(&b.mib, "mib", 1024, "size of the rows in the parts rows and crash, in MiB")
 		f.IntVar(&b.sessions, "sessions", manySessions, "number of sessions in the part sessions")
-	}, func() (err error) {
-		parts, err = selectParts(only, b.parts())
-		return errors.Join(err,
-			cli.ErrorIf(min(b.runs, b.slowRuns, b.mib, b.sessions) < 1, "every number must be positive"))
+	}, func() error {
+		return cli.ErrorIf(min(b.runs, b.slowRuns, b.mib, b.sessions) < 1, "every number must be positive")
 	})
 	if err != nil {
 		return err
@@ -141,9 +133,7 @@ func Pause(args []string, out, errOut io.Writer) error {
 	}
 	defer os.RemoveAll(b.dir)
 
-	ctx, cancel := cli.Interruptible(2 * time.Hour)
-	defer cancel()
-	return observe(ctx, out, func(etcd string) error {
+	return observe(2*time.Hour, out, func(ctx context.Context, etcd string) error {
 		b.etcd = etcd
 		return runParts(ctx, parts)
 	})
@@ -151,21 +141,16 @@ func Pause(args []string, out, errOut io.Writer) error {
 
 // measure runs a series, and prints the median of each figure.
 func (b *pauseBench) measure(ctx context.Context, s pauseSeries) error {
-	samples := map[string][]float64{}
+	samples := figureSamples{}
 	for run := range s.runs {
 		values, err := b.runTrial(ctx, s.trial, s.failureTimeout)
 		if err != nil {
 			return err
 		}
-		for _, name := range slices.Sorted(maps.Keys(values)) {
-			fmt.Fprintf(b.progress, "run %d: %s %.1f\n", run+1, name, values[name])
-			samples[name] = append(samples[name], values[name])
-		}
+		samples.add(b.progress, run, values)
 	}
 
-	for _, name := range slices.Sorted(maps.Keys(samples)) {
-		printMedian(b.out, name, samples[name])
-	}
+	samples.printMedians(b.out)
 	return nil
 }
 

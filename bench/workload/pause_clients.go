@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"maps"
 	"math/rand/v2"
 	"os"
 	"path/filepath"
@@ -90,23 +89,18 @@ func (b *pauseBench) measureClients(ctx context.Context) error {
 		return err
 	}
 
-	samples := map[string][]float64{}
+	samples := figureSamples{}
 	for run := range b.slowRuns {
 		for _, trial := range clientTrials {
 			values, err := b.runClientTrial(ctx, trial)
 			if err != nil {
 				return fmt.Errorf("%s: %w", trial.name, err)
 			}
-			for _, name := range slices.Sorted(maps.Keys(values)) {
-				fmt.Fprintf(b.progress, "run %d: %s %.2f\n", run+1, name, values[name])
-				samples[name] = append(samples[name], values[name])
-			}
+			samples.add(b.progress, run, values)
 		}
 	}
 
-	for _, name := range slices.Sorted(maps.Keys(samples)) {
-		printMedian(b.out, name, samples[name])
-	}
+	samples.printMedians(b.out)
 	for _, pair := range clientPairs {
 		language := pair[0].Name
 		asPrimary, _, _ := stats.Spread(samples[language+"_hang_primary_x_round_robin"])

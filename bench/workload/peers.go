@@ -99,7 +99,7 @@ func Peers(args []string, out, errOut io.Writer) error {
 		return err
 	}
 	fmt.Fprintf(out, "fsync_us=%.0f\n", stats.Microseconds(sync))
-	return observe(ctx, out, func(etcd string) error {
+	return observe(time.Hour, out, func(ctx context.Context, etcd string) error {
 		r.etcd = etcd
 		return r.run(ctx)
 	})

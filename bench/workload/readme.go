@@ -36,20 +36,17 @@ var publishedRuns = []publishedRun{
 // Readme runs the published benchmarks, and saves the output of each. It then writes the tables of
 // the main README and of the benchmark reference from the saved outputs.
 func Readme(args []string, out, errOut io.Writer) error {
-	var parts []benchPart
-	for _, r := range publishedRuns {
-		parts = append(parts, benchPart{r.name, func(context.Context) error { return r.save(out, errOut) }})
+	list := func() (parts []benchPart) {
+		for _, r := range publishedRuns {
+			parts = append(parts, benchPart{r.name, func(context.Context) error { return r.save(out, errOut) }})
+		}
+		return parts
 	}
 
-	var only string
 	var renderOnly bool
-	err := cli.Parse("readme", args, errOut, func(f *flag.FlagSet) {
-		onlyVar(f, &only, parts)
+	parts, err := parseParts("readme", args, errOut, list, func(f *flag.FlagSet) {
 		f.BoolVar(&renderOnly, "render", false, "measure nothing, and write the tables from the saved outputs")
-	}, func() (err error) {
-		parts, err = selectParts(only, parts)
-		return err
-	})
+	}, func() error { return nil })
 	if err != nil {
 		return err
 	}

@@ -74,9 +74,7 @@ func Restart(args []string, out, errOut io.Writer) error {
 		return err
 	}
 
-	ctx, cancel := cli.Interruptible(time.Hour)
-	defer cancel()
-	return observe(ctx, out, func(etcd string) error {
+	return observe(time.Hour, out, func(ctx context.Context, etcd string) error {
 		s, _ := system.Find("kv-journal")
 		f, err := fleet.Start(ctx, s, fleet.Config{Replicas: 3, Request: 100, Deadline: time.Minute, NoBallast: true},
 			etcd)

@@ -10,6 +10,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -298,13 +299,8 @@ func (c *sideBySide) restart(ctx context.Context) error {
 	return nil
 }
 
-func (c *sideBySide) check(ctx context.Context) (err error) {
-	for _, fleets := range c.fleets {
-		for _, f := range fleets {
-			err = errors.Join(err, f.Check(ctx))
-		}
-	}
-	return err
+func (c *sideBySide) check(ctx context.Context) error {
+	return fleet.CheckAll(ctx, slices.Concat(c.fleets[:]...))
 }
 
 func (c *sideBySide) stop() {

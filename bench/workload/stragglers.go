@@ -1,6 +1,7 @@
 package workload
 
 import (
+	"context"
 	"errors"
 	"flag"
 	"io"
@@ -65,7 +66,7 @@ func Stragglers(args []string, out, errOut io.Writer) error {
 		return err
 	}
 
-	return observe(ctx, out, func(etcd string) (err error) {
+	return observe(time.Hour, out, func(ctx context.Context, etcd string) (err error) {
 		d.etcd = etcd
 		for _, l := range quorumLoads {
 			err = errors.Join(err, d.measureCPU(ctx, l, "main-quorum", "main-journal"))
