@@ -185,68 +185,6 @@ func (x *Batch) GetCount() uint32 {
 	return 0
 }
 
-type DrainRequest struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	Queue string                 `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
-	// Take the jobs by priority, which requires the index.
-	ByIndex bool `protobuf:"varint,2,opt,name=by_index,json=byIndex,proto3" json:"by_index,omitempty"`
-	// Use one scan for all jobs, instead of a new one for each.
-	OneScan       bool `protobuf:"varint,3,opt,name=one_scan,json=oneScan,proto3" json:"one_scan,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *DrainRequest) Reset() {
-	*x = DrainRequest{}
-	mi := &file_jobs_jobs_proto_msgTypes[3]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *DrainRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*DrainRequest) ProtoMessage() {}
-
-func (x *DrainRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_jobs_jobs_proto_msgTypes[3]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use DrainRequest.ProtoReflect.Descriptor instead.
-func (*DrainRequest) Descriptor() ([]byte, []int) {
-	return file_jobs_jobs_proto_rawDescGZIP(), []int{3}
-}
-
-func (x *DrainRequest) GetQueue() string {
-	if x != nil {
-		return x.Queue
-	}
-	return ""
-}
-
-func (x *DrainRequest) GetByIndex() bool {
-	if x != nil {
-		return x.ByIndex
-	}
-	return false
-}
-
-func (x *DrainRequest) GetOneScan() bool {
-	if x != nil {
-		return x.OneScan
-	}
-	return false
-}
-
 type Timers struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Queue         string                 `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
@@ -258,7 +196,7 @@ type Timers struct {
 
 func (x *Timers) Reset() {
 	*x = Timers{}
-	mi := &file_jobs_jobs_proto_msgTypes[4]
+	mi := &file_jobs_jobs_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -270,7 +208,7 @@ func (x *Timers) String() string {
 func (*Timers) ProtoMessage() {}
 
 func (x *Timers) ProtoReflect() protoreflect.Message {
-	mi := &file_jobs_jobs_proto_msgTypes[4]
+	mi := &file_jobs_jobs_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -283,7 +221,7 @@ func (x *Timers) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Timers.ProtoReflect.Descriptor instead.
 func (*Timers) Descriptor() ([]byte, []int) {
-	return file_jobs_jobs_proto_rawDescGZIP(), []int{4}
+	return file_jobs_jobs_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *Timers) GetQueue() string {
@@ -311,17 +249,15 @@ type Payouts struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Queue string                 `protobuf:"bytes,1,opt,name=queue,proto3" json:"queue,omitempty"`
 	// Their IDs are consecutive.
-	FirstId uint64 `protobuf:"varint,2,opt,name=first_id,json=firstId,proto3" json:"first_id,omitempty"`
-	Count   uint32 `protobuf:"varint,3,opt,name=count,proto3" json:"count,omitempty"`
-	// Pay in a timer with understudy.SideEffect, instead of in a task.
-	InTimer       bool `protobuf:"varint,4,opt,name=in_timer,json=inTimer,proto3" json:"in_timer,omitempty"`
+	FirstId       uint64 `protobuf:"varint,2,opt,name=first_id,json=firstId,proto3" json:"first_id,omitempty"`
+	Count         uint32 `protobuf:"varint,3,opt,name=count,proto3" json:"count,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Payouts) Reset() {
 	*x = Payouts{}
-	mi := &file_jobs_jobs_proto_msgTypes[5]
+	mi := &file_jobs_jobs_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -333,7 +269,7 @@ func (x *Payouts) String() string {
 func (*Payouts) ProtoMessage() {}
 
 func (x *Payouts) ProtoReflect() protoreflect.Message {
-	mi := &file_jobs_jobs_proto_msgTypes[5]
+	mi := &file_jobs_jobs_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -346,7 +282,7 @@ func (x *Payouts) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Payouts.ProtoReflect.Descriptor instead.
 func (*Payouts) Descriptor() ([]byte, []int) {
-	return file_jobs_jobs_proto_rawDescGZIP(), []int{5}
+	return file_jobs_jobs_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *Payouts) GetQueue() string {
@@ -370,13 +306,6 @@ func (x *Payouts) GetCount() uint32 {
 	return 0
 }
 
-func (x *Payouts) GetInTimer() bool {
-	if x != nil {
-		return x.InTimer
-	}
-	return false
-}
-
 type Tally struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Count uint32                 `protobuf:"varint,1,opt,name=count,proto3" json:"count,omitempty"`
@@ -388,7 +317,7 @@ type Tally struct {
 
 func (x *Tally) Reset() {
 	*x = Tally{}
-	mi := &file_jobs_jobs_proto_msgTypes[6]
+	mi := &file_jobs_jobs_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -400,7 +329,7 @@ func (x *Tally) String() string {
 func (*Tally) ProtoMessage() {}
 
 func (x *Tally) ProtoReflect() protoreflect.Message {
-	mi := &file_jobs_jobs_proto_msgTypes[6]
+	mi := &file_jobs_jobs_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -413,7 +342,7 @@ func (x *Tally) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Tally.ProtoReflect.Descriptor instead.
 func (*Tally) Descriptor() ([]byte, []int) {
-	return file_jobs_jobs_proto_rawDescGZIP(), []int{6}
+	return file_jobs_jobs_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *Tally) GetCount() uint32 {
@@ -438,7 +367,7 @@ type Reply struct {
 
 func (x *Reply) Reset() {
 	*x = Reply{}
-	mi := &file_jobs_jobs_proto_msgTypes[7]
+	mi := &file_jobs_jobs_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -450,7 +379,7 @@ func (x *Reply) String() string {
 func (*Reply) ProtoMessage() {}
 
 func (x *Reply) ProtoReflect() protoreflect.Message {
-	mi := &file_jobs_jobs_proto_msgTypes[7]
+	mi := &file_jobs_jobs_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -463,7 +392,7 @@ func (x *Reply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Reply.ProtoReflect.Descriptor instead.
 func (*Reply) Descriptor() ([]byte, []int) {
-	return file_jobs_jobs_proto_rawDescGZIP(), []int{7}
+	return file_jobs_jobs_proto_rawDescGZIP(), []int{6}
 }
 
 var File_jobs_jobs_proto protoreflect.FileDescriptor
@@ -480,29 +409,22 @@ const file_jobs_jobs_proto_rawDesc = "" +
 	"\apayload\x18\x04 \x01(\fR\apayload\"3\n" +
 	"\x05Batch\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x14\n" +
-	"\x05count\x18\x02 \x01(\rR\x05count\"Z\n" +
-	"\fDrainRequest\x12\x14\n" +
-	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x19\n" +
-	"\bby_index\x18\x02 \x01(\bR\abyIndex\x12\x19\n" +
-	"\bone_scan\x18\x03 \x01(\bR\aoneScan\"T\n" +
+	"\x05count\x18\x02 \x01(\rR\x05count\"T\n" +
 	"\x06Timers\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x14\n" +
 	"\x05count\x18\x02 \x01(\rR\x05count\x12\x1e\n" +
-	"\vdue_unix_us\x18\x03 \x01(\x03R\tdueUnixUs\"k\n" +
+	"\vdue_unix_us\x18\x03 \x01(\x03R\tdueUnixUs\"P\n" +
 	"\aPayouts\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12\x19\n" +
 	"\bfirst_id\x18\x02 \x01(\x04R\afirstId\x12\x14\n" +
-	"\x05count\x18\x03 \x01(\rR\x05count\x12\x19\n" +
-	"\bin_timer\x18\x04 \x01(\bR\ainTimer\"9\n" +
+	"\x05count\x18\x03 \x01(\rR\x05count\"9\n" +
 	"\x05Tally\x12\x14\n" +
 	"\x05count\x18\x01 \x01(\rR\x05count\x12\x1a\n" +
 	"\bchecksum\x18\x02 \x01(\x06R\bchecksum\"\a\n" +
-	"\x05Reply2\x91\x05\n" +
+	"\x05Reply2\xfd\x03\n" +
 	"\x04Jobs\x12E\n" +
 	"\aEnqueue\x12\x1a.understudy.bench.jobs.Job\x1a\x1c.understudy.bench.jobs.Reply\"\x00\x12E\n" +
-	"\aDequeue\x12\x1c.understudy.bench.jobs.Queue\x1a\x1a.understudy.bench.jobs.Job\"\x00\x12D\n" +
-	"\x04Fill\x12\x1c.understudy.bench.jobs.Batch\x1a\x1c.understudy.bench.jobs.Reply\"\x00\x12L\n" +
-	"\x05Drain\x12#.understudy.bench.jobs.DrainRequest\x1a\x1c.understudy.bench.jobs.Batch\"\x00\x12B\n" +
+	"\aDequeue\x12\x1c.understudy.bench.jobs.Queue\x1a\x1a.understudy.bench.jobs.Job\"\x00\x12B\n" +
 	"\x04Lock\x12\x1a.understudy.bench.jobs.Job\x1a\x1c.understudy.bench.jobs.Reply\"\x00\x12F\n" +
 	"\x06Unlock\x12\x1c.understudy.bench.jobs.Queue\x1a\x1c.understudy.bench.jobs.Reply\"\x00\x12J\n" +
 	"\tSetTimers\x12\x1d.understudy.bench.jobs.Timers\x1a\x1c.understudy.bench.jobs.Reply\"\x00\x12E\n" +
@@ -521,38 +443,33 @@ func file_jobs_jobs_proto_rawDescGZIP() []byte {
 	return file_jobs_jobs_proto_rawDescData
 }
 
-var file_jobs_jobs_proto_msgTypes = make([]protoimpl.MessageInfo, 8)
+var file_jobs_jobs_proto_msgTypes = make([]protoimpl.MessageInfo, 7)
 var file_jobs_jobs_proto_goTypes = []any{
-	(*Queue)(nil),        // 0: understudy.bench.jobs.Queue
-	(*Job)(nil),          // 1: understudy.bench.jobs.Job
-	(*Batch)(nil),        // 2: understudy.bench.jobs.Batch
-	(*DrainRequest)(nil), // 3: understudy.bench.jobs.DrainRequest
-	(*Timers)(nil),       // 4: understudy.bench.jobs.Timers
-	(*Payouts)(nil),      // 5: understudy.bench.jobs.Payouts
-	(*Tally)(nil),        // 6: understudy.bench.jobs.Tally
-	(*Reply)(nil),        // 7: understudy.bench.jobs.Reply
+	(*Queue)(nil),   // 0: understudy.bench.jobs.Queue
+	(*Job)(nil),     // 1: understudy.bench.jobs.Job
+	(*Batch)(nil),   // 2: understudy.bench.jobs.Batch
+	(*Timers)(nil),  // 3: understudy.bench.jobs.Timers
+	(*Payouts)(nil), // 4: understudy.bench.jobs.Payouts
+	(*Tally)(nil),   // 5: understudy.bench.jobs.Tally
+	(*Reply)(nil),   // 6: understudy.bench.jobs.Reply
 }
 var file_jobs_jobs_proto_depIdxs = []int32{
 	1, // 0: understudy.bench.jobs.Jobs.Enqueue:input_type -> understudy.bench.jobs.Job
 	0, // 1: understudy.bench.jobs.Jobs.Dequeue:input_type -> understudy.bench.jobs.Queue
-	2, // 2: understudy.bench.jobs.Jobs.Fill:input_type -> understudy.bench.jobs.Batch
-	3, // 3: understudy.bench.jobs.Jobs.Drain:input_type -> understudy.bench.jobs.DrainRequest
-	1, // 4: understudy.bench.jobs.Jobs.Lock:input_type -> understudy.bench.jobs.Job
-	0, // 5: understudy.bench.jobs.Jobs.Unlock:input_type -> understudy.bench.jobs.Queue
-	4, // 6: understudy.bench.jobs.Jobs.SetTimers:input_type -> understudy.bench.jobs.Timers
-	5, // 7: understudy.bench.jobs.Jobs.Pay:input_type -> understudy.bench.jobs.Payouts
-	0, // 8: understudy.bench.jobs.Jobs.Fired:input_type -> understudy.bench.jobs.Queue
-	7, // 9: understudy.bench.jobs.Jobs.Enqueue:output_type -> understudy.bench.jobs.Reply
-	1, // 10: understudy.bench.jobs.Jobs.Dequeue:output_type -> understudy.bench.jobs.Job
-	7, // 11: understudy.bench.jobs.Jobs.Fill:output_type -> understudy.bench.jobs.Reply
-	2, // 12: understudy.bench.jobs.Jobs.Drain:output_type -> understudy.bench.jobs.Batch
-	7, // 13: understudy.bench.jobs.Jobs.Lock:output_type -> understudy.bench.jobs.Reply
-	7, // 14: understudy.bench.jobs.Jobs.Unlock:output_type -> understudy.bench.jobs.Reply
-	7, // 15: understudy.bench.jobs.Jobs.SetTimers:output_type -> understudy.bench.jobs.Reply
-	7, // 16: understudy.bench.jobs.Jobs.Pay:output_type -> understudy.bench.jobs.Reply
-	6, // 17: understudy.bench.jobs.Jobs.Fired:output_type -> understudy.bench.jobs.Tally
-	9, // [9:18] is the sub-list for method output_type
-	0, // [0:9] is the sub-list for method input_type
+	1, // 2: understudy.bench.jobs.Jobs.Lock:input_type -> understudy.bench.jobs.Job
+	0, // 3: understudy.bench.jobs.Jobs.Unlock:input_type -> understudy.bench.jobs.Queue
+	3, // 4: understudy.bench.jobs.Jobs.SetTimers:input_type -> understudy.bench.jobs.Timers
+	4, // 5: understudy.bench.jobs.Jobs.Pay:input_type -> understudy.bench.jobs.Payouts
+	0, // 6: understudy.bench.jobs.Jobs.Fired:input_type -> understudy.bench.jobs.Queue
+	6, // 7: understudy.bench.jobs.Jobs.Enqueue:output_type -> understudy.bench.jobs.Reply
+	1, // 8: understudy.bench.jobs.Jobs.Dequeue:output_type -> understudy.bench.jobs.Job
+	6, // 9: understudy.bench.jobs.Jobs.Lock:output_type -> understudy.bench.jobs.Reply
+	6, // 10: understudy.bench.jobs.Jobs.Unlock:output_type -> understudy.bench.jobs.Reply
+	6, // 11: understudy.bench.jobs.Jobs.SetTimers:output_type -> understudy.bench.jobs.Reply
+	6, // 12: understudy.bench.jobs.Jobs.Pay:output_type -> understudy.bench.jobs.Reply
+	5, // 13: understudy.bench.jobs.Jobs.Fired:output_type -> understudy.bench.jobs.Tally
+	7, // [7:14] is the sub-list for method output_type
+	0, // [0:7] is the sub-list for method input_type
 	0, // [0:0] is the sub-list for extension type_name
 	0, // [0:0] is the sub-list for extension extendee
 	0, // [0:0] is the sub-list for field type_name
@@ -569,7 +486,7 @@ func file_jobs_jobs_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_jobs_jobs_proto_rawDesc), len(file_jobs_jobs_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   8,
+			NumMessages:   7,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -21,8 +21,6 @@ const _ = grpc.SupportPackageIsVersion9
 const (
 	Jobs_Enqueue_FullMethodName   = "/understudy.bench.jobs.Jobs/Enqueue"
 	Jobs_Dequeue_FullMethodName   = "/understudy.bench.jobs.Jobs/Dequeue"
-	Jobs_Fill_FullMethodName      = "/understudy.bench.jobs.Jobs/Fill"
-	Jobs_Drain_FullMethodName     = "/understudy.bench.jobs.Jobs/Drain"
 	Jobs_Lock_FullMethodName      = "/understudy.bench.jobs.Jobs/Lock"
 	Jobs_Unlock_FullMethodName    = "/understudy.bench.jobs.Jobs/Unlock"
 	Jobs_SetTimers_FullMethodName = "/understudy.bench.jobs.Jobs/SetTimers"
@@ -40,10 +38,6 @@ type JobsClient interface {
 	Enqueue(ctx context.Context, in *Job, opts ...grpc.CallOption) (*Reply, error)
 	// Dequeue removes a queue's first job. It waits up to 20 s for one, and then fails with NotFound.
 	Dequeue(ctx context.Context, in *Queue, opts ...grpc.CallOption) (*Job, error)
-	// Fill creates or replaces a queue's first jobs.
-	Fill(ctx context.Context, in *Batch, opts ...grpc.CallOption) (*Reply, error)
-	// Drain removes all jobs of a queue, and returns their number.
-	Drain(ctx context.Context, in *DrainRequest, opts ...grpc.CallOption) (*Batch, error)
 	// Lock makes a job the holder of its queue's lock. It waits up to 20 s, and then fails with Aborted.
 	Lock(ctx context.Context, in *Job, opts ...grpc.CallOption) (*Reply, error)
 	// Unlock frees a queue's lock.
@@ -78,26 +72,6 @@ func (c *jobsClient) Dequeue(ctx context.Context, in *Queue, opts ...grpc.CallOp
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(Job)
 	err := c.cc.Invoke(ctx, Jobs_Dequeue_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
-func (c *jobsClient) Fill(ctx context.Context, in *Batch, opts ...grpc.CallOption) (*Reply, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(Reply)
-	err := c.cc.Invoke(ctx, Jobs_Fill_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
-func (c *jobsClient) Drain(ctx context.Context, in *DrainRequest, opts ...grpc.CallOption) (*Batch, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(Batch)
-	err := c.cc.Invoke(ctx, Jobs_Drain_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -164,10 +138,6 @@ type JobsServer interface {
 	Enqueue(context.Context, *Job) (*Reply, error)
 	// Dequeue removes a queue's first job. It waits up to 20 s for one, and then fails with NotFound.
 	Dequeue(context.Context, *Queue) (*Job, error)
-	// Fill creates or replaces a queue's first jobs.
-	Fill(context.Context, *Batch) (*Reply, error)
-	// Drain removes all jobs of a queue, and returns their number.
-	Drain(context.Context, *DrainRequest) (*Batch, error)
 	// Lock makes a job the holder of its queue's lock. It waits up to 20 s, and then fails with Aborted.
 	Lock(context.Context, *Job) (*Reply, error)
 	// Unlock frees a queue's lock.
@@ -193,12 +163,6 @@ func (UnimplementedJobsServer) Enqueue(context.Context, *Job) (*Reply, error) {
 }
 func (UnimplementedJobsServer) Dequeue(context.Context, *Queue) (*Job, error) {
 	return nil, status.Error(codes.Unimplemented, "method Dequeue not implemented")
-}
-func (UnimplementedJobsServer) Fill(context.Context, *Batch) (*Reply, error) {
-	return nil, status.Error(codes.Unimplemented, "method Fill not implemented")
-}
-func (UnimplementedJobsServer) Drain(context.Context, *DrainRequest) (*Batch, error) {
-	return nil, status.Error(codes.Unimplemented, "method Drain not implemented")
 }
 func (UnimplementedJobsServer) Lock(context.Context, *Job) (*Reply, error) {
 	return nil, status.Error(codes.Unimplemented, "method Lock not implemented")
@@ -268,42 +232,6 @@ func _Jobs_Dequeue_Handler(srv interface{}, ctx context.Context, dec func(interf
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(JobsServer).Dequeue(ctx, req.(*Queue))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
-func _Jobs_Fill_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(Batch)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(JobsServer).Fill(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: Jobs_Fill_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(JobsServer).Fill(ctx, req.(*Batch))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
-func _Jobs_Drain_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(DrainRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(JobsServer).Drain(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: Jobs_Drain_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(JobsServer).Drain(ctx, req.(*DrainRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -412,14 +340,6 @@ var Jobs_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Dequeue",
 			Handler:    _Jobs_Dequeue_Handler,
-		},
-		{
-			MethodName: "Fill",
-			Handler:    _Jobs_Fill_Handler,
-		},
-		{
-			MethodName: "Drain",
-			Handler:    _Jobs_Drain_Handler,
 		},
 		{
 			MethodName: "Lock",

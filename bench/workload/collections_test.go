@@ -15,8 +15,8 @@ func TestCollections(t *testing.T) {
 	var out strings.Builder
 	err := Collections([]string{"-workers", "10", "-timers", "2000", "-calls", "200"}, &out, io.Discard)
 	want := regexp.MustCompile(`^enqueue_cpu_x_no_waiters=[.\d]+\nhandler_runs_per_job=[.\d]+\n` +
-		`call_cpu_x_no_timers=[.\d]+\ntimers_held=2000\nindex_cpu_x_no_index=[.\d]+\npop_loop_x_one_scan=[.\d]+\n` +
-		`entries_per_lock_grant=[.\d]+\ntask_write_p99_x_side_effect=[.\d]+\ntasks_per_second=\d+\n` +
+		`call_cpu_x_no_timers=[.\d]+\ntimers_held=2000\nindex_cpu_x_no_index=[.\d]+\n` +
+		`entries_per_lock_grant=[.\d]+\ntasks_per_second=\d+\n` +
 		`bytes_per_pending_task=\d+\nbytes_per_ended_task=\d+\ntask_burst_p99_x_rest=[.\d]+\n` +
 		`ended_task_quota_bytes=[1-9]\d*\nended_task_heap_bytes=-?\d+\nkill_to_task_ms=[.\d]+\n` +
 		`ttl_row_quota_bytes=[1-9]\d*\nttl_expiry_cpu_us=[.\d]+\n$`)
