@@ -3,7 +3,7 @@ package system
 import "github.com/understudy-rpc/understudy/bench/control"
 
 // A snapshotSchedule asks for a snapshot when the log weighs twice as much as the state, and has at
-// least 32 MiB. Understudy weighs its log in the same way to decide on a checkpoint.
+// least 32 MiB or snapshotEntries entries. Understudy decides on a checkpoint in the same way.
 type snapshotSchedule struct {
 	logged  int     // bytes since the last snapshot
 	entries int     // since the last snapshot
@@ -22,7 +22,8 @@ func (s *snapshotSchedule) add(entrySize, stateSize int) (isDue bool) {
 	s.entries++
 
 	weight := float64(s.logged + s.entries*entryWeight)
-	isDue = s.logged >= 32<<20 && weight >= s.ratio*float64(stateSize)
+	isLong := s.logged >= 32<<20 || s.entries >= snapshotEntries
+	isDue = isLong && weight >= s.ratio*float64(stateSize)
 	if isDue {
 		*s = snapshotSchedule{ratio: 2}
 	}
