@@ -157,6 +157,8 @@ func (r *outboxRoute) Locate(ctx context.Context) (_ turn.Callee, slot int, err 
 	if err := r.resolve(ctx, r.c); err != nil {
 		return nil, 0, err
 	}
+	r.message = nil // only resolve reads it, and a redirected call may keep its route for long
+
 	r.table = r.c.currentTable()
 	if r.slot == slotNone {
 		r.last = r.c.group(r.keylessGroup)

@@ -18,10 +18,9 @@
 //     may have sent it with a ticket that is lost too, so it must not get a new one.
 //   - A retired session takes no new tickets, and disappears with its last open one.
 //   - A channel carries one session over a connection. A link is a Sender's record of a channel.
-//   - The outbox has a queue for each target. The window is the front of that queue, and a batch
-//     is those of its calls that go to one group together.
+//   - The outbox has a queue for each target. A batch is the calls that go to one group together.
 //   - A lane is the calls to a sharded service that must be sent one at a time, usually those of a
-//     slot. The later ones wait outside the queue, as the followers of the first.
+//     slot. Its head is the call that it sends next. A line is the lanes that wait for one group.
 package nested
 
 import (

@@ -2,7 +2,6 @@ package nested
 
 import (
 	"cmp"
-	"container/list"
 	"context"
 	"errors"
 	"maps"
@@ -71,9 +70,8 @@ type Sender struct {
 	updating chan struct{}
 
 	// These fields are guarded by caller.mu.
-	spare      map[route][]*link        // channels whose session is not in the log yet
-	delivering map[string]chan struct{} // by target, the arrivals of each running call of deliver
-	outbox     outbox
+	spare  map[route][]*link // channels whose session is not in the log yet
+	outbox outbox
 }
 
 // Lead returns the Sender for an epoch that lasts until ctx ends. The replica must have executed
@@ -81,8 +79,8 @@ type Sender struct {
 // so that a takeover in a called group does not wait for the previous primary.
 func (c *Caller) Lead(ctx context.Context, cfg Config) *Sender {
 	s := &Sender{cfg: cfg, log: cfg.Logger, ctx: ctx, caller: c, updating: make(chan struct{}, 1),
-		spare: map[route][]*link{}, delivering: map[string]chan struct{}{},
-		outbox: outbox{queues: map[string]*list.List{}, byKey: map[string]*list.Element{}}}
+		spare:  map[route][]*link{},
+		outbox: outbox{queues: map[string]*queue{}, byKey: map[string]*message{}}}
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.sender = s

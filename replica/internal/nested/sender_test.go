@@ -324,6 +324,27 @@ func TestEachOutboxCallIsResentUntilTheTimeout(t *testing.T) {
 	}
 }
 
+func TestUnshardedCallWaitsOnlyForItsPause(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		p := lead(t, nil)
+		resume, err := p.sender.Pause(t.Context(), func(tables.Row, string) bool { return true })
+		if err != nil {
+			t.Fatal(err)
+		}
+		p.post(1, "paused")
+		synctest.Wait()
+		if len(p.delivered) > 0 {
+			t.Errorf("delivered %q during the pause", p.delivered)
+		}
+
+		resume()
+		synctest.Wait()
+		if len(p.delivered) != 1 {
+			t.Errorf("delivered %q after the pause", p.delivered)
+		}
+	})
+}
+
 func TestLargestCallFitsAsADeadLetter(t *testing.T) {
 	call := &pb.OneWayCall{Message: make([]byte, maxOneWayBytes)}
 	if _, err := EncodeCall(call); status.Code(err) != codes.ResourceExhausted {
@@ -367,7 +388,7 @@ func (s fakeShards) Open(ctx context.Context) (turn.Session, error) {
 }
 
 func TestDeadShardDoesNotDelayOthers(t *testing.T) {
-	for _, tc := range []struct{ calls, slots, bytes int }{{maxWindowCalls + 1, 2, 0}, {20, 20, maxOneWayBytes - 100}} {
+	for _, tc := range []struct{ calls, slots, bytes int }{{10_000, 2, 0}, {20, 20, maxOneWayBytes - 100}} {
 		synctest.Test(t, func(t *testing.T) {
 			p := lead(t, nil)
 			p.sender.cfg.Callees.all[0] = fakeShards{fakePrimary: p}

@@ -1,9 +1,11 @@
 package nested
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"math/rand/v2"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -33,13 +35,46 @@ type shardedService struct {
 	isDead   map[string]bool
 	executed map[flow]int
 	lookups  int
+
+	hidesKeys  bool              // the sender learns the slot of a call only from a Moved reply
+	interrupts int               // how many of the next batches end after they have got tickets
+	failures   int               // how many of the next lookups fail
+	openedAt   map[uint64]string // the shard of each session
+	arrived    []flow            // of the executed calls
 }
 
 func newShardedService(t *testing.T) *shardedService {
 	s := &shardedService{fakePrimary: lead(t, nil), posted: map[flow]int{}, owners: map[int]string{},
-		isDead: map[string]bool{}, executed: map[flow]int{}}
+		isDead: map[string]bool{}, executed: map[flow]int{}, openedAt: map[uint64]string{}}
 	s.sender.cfg.Callees.all[0] = movingShard{fakeShards{fakePrimary: s.fakePrimary}, s}
+	s.sender.cfg.Log = s
 	return s
+}
+
+func (s *shardedService) AwaitStable(context.Context, orderstate.OrderNum) (err error) {
+	s.locked(func() {
+		if s.interrupts > 0 {
+			s.interrupts--
+			err = context.Canceled
+		}
+	})
+	return err
+}
+
+// settle waits until the deliveries are idle, and checks their structures.
+func (s *shardedService) settle() {
+	s.t.Helper()
+	synctest.Wait()
+	s.caller.mu.Lock()
+	defer s.caller.mu.Unlock()
+
+	err := s.sender.outbox.valid()
+	for _, q := range s.sender.outbox.queues {
+		err = cmp.Or(err, q.delivery.lines.valid())
+	}
+	if err != nil {
+		s.t.Error(err)
+	}
 }
 
 func (s *shardedService) locked(f func()) {
@@ -80,7 +115,7 @@ func (s *shardedService) wantExecuted(flows ...flow) {
 	})
 }
 
-// A movingShard is a shard of a shardedService, and the route of a call.
+// A movingShard is a shard of a shardedService.
 type movingShard struct {
 	fakeShards
 	service *shardedService
@@ -94,21 +129,50 @@ func (m movingShard) Shard(name string) turn.Callee {
 
 func (m movingShard) NewChannel(context.Context, uint64, turn.Session) turn.Channel { return m }
 
-func (m movingShard) RouteOneWay(call *pb.OneWayCall) turn.Route {
-	_, _ = fmt.Sscan(call.GetMethod(), new(int), &m.slot)
-	return m
+func (m movingShard) Open(ctx context.Context) (turn.Session, error) {
+	sess, err := m.fakePrimary.Open(ctx)
+	m.service.locked(func() { m.service.openedAt[sess.Number] = m.name })
+	return sess, err
 }
 
-func (m movingShard) Locate(context.Context) (to turn.Callee, id int, _ error) {
-	m.service.locked(func() {
-		m.service.lookups++
-		to = m.Shard(m.service.ownerOf(m.slot))
-	})
-	return to, m.slot, nil
+func (m movingShard) RouteOneWay(call *pb.OneWayCall) turn.Route {
+	r := &movingRoute{shard: m}
+	_, _ = fmt.Sscan(call.GetMethod(), new(int), &r.slot)
+	return r
 }
+
+// A movingRoute sends a call whose slot it does not know to the shard "a".
+type movingRoute struct {
+	shard   movingShard
+	slot    int
+	moves   int
+	retryAt time.Time
+}
+
+func (r *movingRoute) Locate(context.Context) (to turn.Callee, id int, _ error) {
+	s := r.shard.service
+	s.state.Lock()
+	defer s.state.Unlock()
+	s.lookups++
+	if s.failures > 0 {
+		s.failures--
+		return nil, 0, errNoConnection
+	}
+	if s.hidesKeys && r.moves == 0 {
+		return r.shard.Shard("a"), -1, nil
+	}
+	return r.shard.Shard(s.ownerOf(r.slot)), r.slot, nil
+}
+
+func (r *movingRoute) Redirect(turn.EffectResult) {
+	r.moves++
+	r.retryAt = time.Now().Add(time.Duration(r.slot%2) * time.Millisecond) // half of the slots back off
+}
+
+func (r *movingRoute) IsDue() bool { return !time.Now().Before(r.retryAt) }
 
 // Deliver takes a millisecond, or until the shard has returned.
-func (m movingShard) Deliver(calls []*pb.OneWayCall, _ []turn.Ticket, _ turn.ResendFunc) []turn.EffectResult {
+func (m movingShard) Deliver(calls []*pb.OneWayCall, tickets []turn.Ticket, _ turn.ResendFunc) []turn.EffectResult {
 	s := m.service
 	for isDead := true; isDead && s.t.Context().Err() == nil; {
 		time.Sleep(time.Millisecond)
@@ -117,10 +181,19 @@ func (m movingShard) Deliver(calls []*pb.OneWayCall, _ []turn.Ticket, _ turn.Res
 
 	results := make([]turn.EffectResult, len(calls))
 	s.locked(func() {
+		hasSlot := map[int]bool{}
 		for i, call := range calls {
 			var f flow
 			var number int
 			_, _ = fmt.Sscan(call.GetMethod(), &f.key, &f.slot, &number)
+			if at := s.openedAt[tickets[i].Session.Number]; at != m.name {
+				s.t.Errorf("%+v: call %d arrived at shard %q with a ticket for %q", f, number, m.name, at)
+			}
+			if hasSlot[f.slot] {
+				s.t.Errorf("a batch has two calls of slot %d", f.slot)
+			}
+			hasSlot[f.slot] = true
+
 			if s.ownerOf(f.slot) != m.name {
 				results[i] = turn.EffectResult{Moved: true, NotExecuted: true}
 				continue
@@ -129,6 +202,7 @@ func (m movingShard) Deliver(calls []*pb.OneWayCall, _ []turn.Ticket, _ turn.Res
 				s.t.Errorf("%+v: call %d arrived instead of call %d", f, number, s.executed[f])
 			}
 			s.executed[f]++
+			s.arrived = append(s.arrived, f)
 		}
 	})
 	return results
@@ -141,43 +215,146 @@ func (s *shardedService) stop() {
 	for f := range s.posted {
 		s.wantExecuted(f)
 	}
+
+	s.settle()
+	if n := len(s.sender.outbox.queues); n > 0 {
+		s.t.Errorf("%d queues remain after the last call", n)
+	}
+}
+
+// act takes a random step, which may move a slot to one of the given shards.
+func (s *shardedService) act(random *rand.Rand, pauses *sync.WaitGroup, owners string) {
+	f := flow{key: random.IntN(3), slot: random.IntN(6)}
+	delay := time.Duration(random.IntN(1<<random.IntN(10)))*time.Millisecond + time.Microsecond
+	switch random.IntN(14) {
+	case 0:
+		shard := string(rune('a' + random.IntN(3)))
+		s.locked(func() { s.isDead[shard] = !s.isDead[shard] })
+	case 1:
+		s.locked(func() { s.owners[f.slot] = string(owners[random.IntN(len(owners))]) })
+	case 2:
+		pauses.Go(func() {
+			ctx, cancel := context.WithTimeout(s.t.Context(), delay)
+			defer cancel()
+			if resume, err := s.pause(ctx, f.key); err == nil {
+				<-ctx.Done()
+				resume()
+			}
+		})
+	case 3:
+		s.locked(func() { s.interrupts = 1 })
+	case 4:
+		s.locked(func() { s.failures = 1 })
+	case 5, 6, 7:
+		time.Sleep(delay)
+	default:
+		s.send(f)
+	}
 }
 
 func TestOutboxKeepsItsOrderWhileShardsDieReturnAndMove(t *testing.T) {
-	for seed := range uint64(30) {
-		synctest.Test(t, func(t *testing.T) {
-			s := newShardedService(t)
-			random := rand.New(rand.NewPCG(seed, 0))
-			var pauses sync.WaitGroup
-			for range 400 {
-				shard := string(rune('a' + random.IntN(3)))
-				f := flow{key: random.IntN(3), slot: random.IntN(6)}
-				delay := time.Duration(random.IntN(1<<random.IntN(10)))*time.Millisecond + time.Microsecond
-				switch random.IntN(12) {
-				case 0:
-					s.locked(func() { s.isDead[shard] = !s.isDead[shard] })
-				case 1:
-					s.locked(func() { s.owners[f.slot] = shard })
-				case 2:
-					pauses.Go(func() {
-						ctx, cancel := context.WithTimeout(t.Context(), delay)
-						defer cancel()
-						if resume, err := s.pause(ctx, f.key); err == nil {
-							<-ctx.Done()
-							resume()
-						}
-					})
-				case 3, 4, 5:
-					time.Sleep(delay)
-				default:
-					s.send(f)
-				}
-				synctest.Wait()
-			}
-			pauses.Wait()
-			s.stop()
-		})
+	for name, tt := range map[string]struct {
+		hidesKeys bool
+		owners    string
+	}{
+		"known keys": {owners: "abc"},
+		// A slot that moved to "a" would execute a new call there, ahead of a redirected one.
+		"unknown keys": {hidesKeys: true, owners: "bc"},
+	} {
+		for seed := range uint64(30) {
+			t.Run(fmt.Sprint(name, "/", seed), func(t *testing.T) {
+				synctest.Test(t, func(t *testing.T) {
+					s := newShardedService(t)
+					s.hidesKeys = tt.hidesKeys
+					random := rand.New(rand.NewPCG(seed, 0))
+					var pauses sync.WaitGroup
+					for range 400 {
+						s.act(random, &pauses, tt.owners)
+						s.settle()
+					}
+					pauses.Wait()
+					s.stop()
+				})
+			})
+		}
 	}
+}
+
+func TestCallWithAnUnknownKeyLeavesTheSharedLaneWhenRedirected(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		stuck := flow{slot: 1}
+		redirected := flow{slot: 2}
+		direct := flow{slot: 3}
+		s := newShardedService(t)
+		s.locked(func() {
+			s.hidesKeys = true
+			s.isDead["b"] = true
+			s.owners[stuck.slot] = "b"
+			s.owners[redirected.slot] = "c"
+		})
+		for range 10 {
+			s.send(stuck)
+			s.send(redirected)
+			s.send(direct)
+		}
+
+		time.Sleep(deliveryRetryInterval - time.Millisecond)
+		s.wantExecuted(redirected, direct)
+		s.stop()
+	})
+}
+
+func TestBusyLanesDoNotStarveOthers(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := newShardedService(t)
+		s.locked(func() { s.isDead["a"] = true })
+		var want []flow
+		for range 3 {
+			for id := range 2 * maxBatch {
+				want = append(want, flow{slot: id})
+				s.send(flow{slot: id})
+			}
+		}
+
+		s.settle()
+		s.stop()
+		if !slices.Equal(s.arrived, want) {
+			t.Errorf("the shard has not got the oldest calls first: %v", s.arrived)
+		}
+	})
+}
+
+func TestPausedCallLeavesAtOnceWhenResumed(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := newShardedService(t)
+		resume, err := s.pause(t.Context(), 0)
+		if err != nil {
+			t.Fatal(err)
+		}
+		s.send(flow{})
+		time.Sleep(time.Second + time.Millisecond)
+
+		resume()
+		time.Sleep(2 * time.Millisecond) // Deliver takes one
+		s.wantExecuted(flow{})
+		s.stop()
+	})
+}
+
+func TestLaneDoesNotWaitForAShardThatHasLostItsSlot(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		moved := flow{slot: 1}
+		s := newShardedService(t)
+		for _, f := range []flow{{}, moved} { // the first keeps the shard busy
+			s.send(f)
+			s.settle()
+		}
+		s.locked(func() { s.owners[moved.slot] = "b" })
+
+		time.Sleep(2*time.Millisecond + time.Microsecond) // each Deliver takes one
+		s.wantExecuted(moved)
+		s.stop()
+	})
 }
 
 func TestCallDoesNotOvertakeOneBehindAPausedCall(t *testing.T) {
