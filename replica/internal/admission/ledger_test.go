@@ -107,14 +107,15 @@ func TestOrderOfAborts(t *testing.T) {
 		blocked []int // in this order
 		want    []int
 	}{
-		"newest":                {[]int{27, 27, 27}, nil, []int{0, 0, 1}},
-		"largest":               {[]int{27, 28, 27}, nil, []int{0, 1, 0}},
-		"blocked":               {[]int{27, 28, 27}, []int{0}, []int{1, 0, 0}},
-		"blocked longest":       {[]int{28, 27, 28}, []int{1, 2, 0}, []int{0, 1, 0}},
-		"blocked, then largest": {[]int{1, 50, 40}, []int{0}, []int{1, 1, 0}},
-		"needless":              {[]int{2, 100}, []int{0, 1}, []int{0, 1}},
-		"needless among others": {[]int{2, 60, 2, 60}, []int{0, 1, 2, 3}, []int{0, 1, 0, 1}},
-		"room for one of two":   {[]int{30, 30, 60}, []int{0, 1, 2}, []int{1, 0, 1}},
+		"newest":                       {[]int{27, 27, 27}, nil, []int{0, 0, 1}},
+		"largest":                      {[]int{27, 28, 27}, nil, []int{0, 1, 0}},
+		"blocked":                      {[]int{27, 28, 27}, []int{0}, []int{1, 0, 0}},
+		"blocked longest":              {[]int{28, 27, 28}, []int{1, 2, 0}, []int{0, 1, 0}},
+		"blocked, then largest":        {[]int{1, 50, 40}, []int{0}, []int{1, 1, 0}},
+		"largest blocked":              {[]int{2, 100}, []int{0, 1}, []int{0, 1}},
+		"two largest blocked":          {[]int{2, 60, 2, 60}, []int{0, 1, 2, 3}, []int{0, 1, 0, 1}},
+		"one large, not several small": {[]int{12, 12, 12, 12, 40}, []int{0, 1, 2, 3, 4}, []int{0, 0, 0, 0, 1}},
+		"room for one of two":          {[]int{30, 30, 60}, []int{0, 1, 2}, []int{1, 0, 1}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			l, a := newNoisyAccount()

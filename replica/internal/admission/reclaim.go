@@ -3,6 +3,7 @@ package admission
 import (
 	"cmp"
 	"math"
+	"math/bits"
 	"slices"
 )
 
@@ -154,6 +155,8 @@ type candidate struct {
 
 const notBlocked = math.MaxUint64
 
+func (c *candidate) isBlocked() bool { return c.blockedAt != notBlocked }
+
 // candidates returns the user's candidates, newest first, and their total size.
 func (a *Account) candidates() (all []*candidate, bytes int) {
 	a.ledger.mu.Lock()
@@ -211,20 +214,13 @@ func (a *Account) abortStreams(target int) (excess, aborted int) {
 	candidates, bytes := a.candidates()
 	excess = a.sharedBytes() + bytes - target
 
-	// A client that reads a busy stream blocks it again and again, but never for long. Streams that
-	// are not blocked go by size, because a burst can fill the memory before its sends count as
-	// blocked.
-	slices.SortStableFunc(candidates, func(x, y *candidate) int {
-		return cmp.Or(cmp.Compare(x.blockedAt, y.blockedAt), cmp.Compare(y.bytes, x.bytes))
-	})
-	postponeNeedless(candidates, excess)
+	slices.SortStableFunc(candidates, compareCandidates)
 
 	// A backup cannot abort the blocked ordered streams of library clients. It must leave those to
 	// the primary, and not abort the healthy streams of its stock clients instead.
 	stillBlocked := 0
 	for _, c := range candidates {
-		isBlocked := c.blockedAt != notBlocked
-		isSpared := !isBlocked && excess <= stillBlocked
+		isSpared := !c.isBlocked() && excess <= stillBlocked
 		if excess <= 0 || isSpared {
 			break
 		}
@@ -232,37 +228,32 @@ func (a *Account) abortStreams(target int) (excess, aborted int) {
 		if c.abort() {
 			excess -= c.bytes
 			aborted++
-		} else if isBlocked {
+		} else if c.isBlocked() {
 			stillBlocked += c.bytes
 		}
 	}
 	return excess, aborted
 }
 
-// postponeNeedless reorders the first blocked candidates that together free excess bytes. Those
-// that the others make unnecessary move behind them. A small stream would otherwise end only
-// because it was blocked before a large one, which must end anyway.
-func postponeNeedless(sorted []*candidate, excess int) {
-	n := 0
-	for ; excess > 0; n++ {
-		if n == len(sorted) || sorted[n].blockedAt == notBlocked {
-			return
-		}
-		excess -= sorted[n].bytes
+// compareCandidates sorts streams in the order in which they are aborted: the blocked ones before
+// the others, and the largest first, so that few must end.
+//
+// Blocked streams whose sizes have the same power of two count as equal, and the one that has been
+// blocked longest goes first. A client that reads a busy stream blocks it again and again, but
+// never for long, and a few bytes more must not make it lose that stream before an unread one.
+func compareCandidates(x, y *candidate) int {
+	switch {
+	case x.isBlocked() && y.isBlocked():
+		bySize := cmp.Compare(bits.Len(uint(y.bytes)), bits.Len(uint(x.bytes)))
+		return cmp.Or(bySize, cmp.Compare(x.blockedAt, y.blockedAt))
+	case x.isBlocked():
+		return -1
+	case y.isBlocked():
+		return 1
 	}
 
-	// Go backwards, to spare the streams that have been blocked for the shortest time.
-	var needless, needed []*candidate
-	for _, c := range slices.Backward(sorted[:n]) {
-		if excess+c.bytes <= 0 {
-			excess += c.bytes
-			needless = append(needless, c)
-		} else {
-			needed = append(needed, c)
-		}
-	}
-	copy(sorted, append(needless, needed...))
-	slices.Reverse(sorted[:n])
+	// A burst can fill the memory before its sends count as blocked.
+	return cmp.Compare(y.bytes, x.bytes)
 }
 
 // mark records that h has been aborted, so that its bytes count as being freed.

@@ -2,6 +2,7 @@ package scenario
 
 import (
 	"context"
+	"strconv"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -260,9 +261,17 @@ func TestConsecutiveLargeMessagesAreDelivered(t *testing.T) {
 // ended. It returns how many of the small ones survive.
 func (g *shareGroup) blockSmallThenLarge(n int) (survivors int) {
 	conn := g.Dial("client", grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(shareLimit)))
-	small := g.subscribe(g.noisy, conn, burstOrdered, busyFeed, n)
+	var small []grpc.ClientStream
+	for i := range n {
+		small = append(small, g.subscribe(g.noisy, conn, burstOrdered, strconv.Itoa(i), 1)...)
+	}
 	large := g.subscribe(g.noisy, conn, burstOrdered, largeFeed, 1)
-	g.startFeed(conn, busyFeed)
+
+	// Start one feed at a time. The messages in transit could otherwise start a round.
+	for i := range n {
+		mustSucceed(g.t, conn.Invoke(g.noisy, burstStart, &shareRequest{Name: strconv.Itoa(i)}, new(script)))
+		time.Sleep(20 * time.Millisecond)
+	}
 	time.Sleep(time.Second)
 	g.log.wantNone(g.t, "ending streams")
 
@@ -274,26 +283,30 @@ func (g *shareGroup) blockSmallThenLarge(n int) (survivors int) {
 	return g.countSurvivors(small, 5)
 }
 
-// The small streams have been blocked longest, but their end would not save the large one. There
-// are enough of them that the second copy of its message exceeds the limit, and starts a round.
+// fittingSmallStreams is how many blocked streams of a busy feed fit the share of the only caller.
+const fittingSmallStreams = 27
+
+// The small streams have been blocked longest, but fit the share. With 12 of them, the second copy
+// of the large message exceeds the limit and starts a round. With more, the first copy does.
 func TestSmallStreamIsSparedIfALargeOneMustEnd(t *testing.T) {
 	t.Parallel()
-	withShares(t, func(g *shareGroup) {
-		const streams = 12
-		if n := g.blockSmallThenLarge(streams); n != streams {
-			g.t.Errorf("%d of %d small streams survived, want all", n, streams)
-		}
-	})
+	for _, streams := range []int{12, fittingSmallStreams} {
+		withShares(t, func(g *shareGroup) {
+			if n := g.blockSmallThenLarge(streams); n != streams {
+				g.t.Errorf("%d of %d small streams survived, want all", n, streams)
+			}
+		})
+	}
 }
 
 // The small streams together exceed the caller's share, and the first copy of the large message
-// starts a round. It ends those that have been blocked longest, until the rest fit beside it.
-func TestOneRoundEndsSeveralStreamsOfACaller(t *testing.T) {
+// starts a round. That ends the large stream first, so the small ones keep the whole share.
+func TestLargestBlockedStreamEndsFirst(t *testing.T) {
 	t.Parallel()
 	withShares(t, func(g *shareGroup) {
-		const streams, fitting = 32, 9
-		if n := g.blockSmallThenLarge(streams); n < fitting || n == streams {
-			g.t.Errorf("%d of %d small streams survived, want some to end and %d to fit", n, streams, fitting)
+		const streams = 32
+		if n := g.blockSmallThenLarge(streams); n != fittingSmallStreams {
+			g.t.Errorf("%d of %d small streams survived, want %d", n, streams, fittingSmallStreams)
 		}
 		rounds := g.log.lines("ending streams", "user=noisy")
 		if len(rounds) == 0 || strings.HasSuffix(rounds[0], " count=1\n") {
