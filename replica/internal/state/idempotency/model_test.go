@@ -257,8 +257,6 @@ func (r *modelRun) compare(seed uint64, step int) {
 			r.t.Fatalf("seed %d, step %d: the table has %d rows that cost %d, and its model %d that cost %d",
 				seed, step, table.settled.rows, table.Cost(), len(m.rows), m.cost())
 		}
-		if step%10 == 0 {
-			checkCounters(r.t, table)
-		}
+		wantValid(r.t, table)
 	}
 }
