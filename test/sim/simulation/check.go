@@ -74,6 +74,7 @@ func Check(rec *Record, timeout time.Duration) []string {
 		v.failf("stream expiry: %d handlers are still running after their callers left", n)
 	}
 	v.checkMemory()
+	v.checkInvariants()
 	v.checkHealthyPrimary()
 	v.checkOutage()
 	v.checkEpochs()

@@ -62,6 +62,7 @@ type Record struct {
 	Second         *Record         // nil without a second group
 	Moves          map[string]move // timing of the other group's nested calls
 
+	InvalidReplicas  []string // the replicas whose structures were inconsistent, each with the cause
 	StreamMemory     []string // the replicas that hold memory for streams after all have ended
 	TakenPlaces      []string // the tasks that run or wait after all have ended
 	NegativeAccounts int      // how often a replica has logged negativeAccount
@@ -150,6 +151,7 @@ type run struct {
 	ownership     ownership
 
 	streamMemory []string // see Record.StreamMemory
+	invariants   invariants
 	takenPlaces  []string // see Record.TakenPlaces
 }
 
@@ -240,6 +242,7 @@ func (r *run) play(t testing.TB, log io.Writer) (rec Record) {
 		r.startWorkers(&workers, stop)
 	}
 	r.startLoads(stop)
+	r.group.Go(func() { r.invariants.watch(ctx) })
 	if p.Archive != nil {
 		r.startArchive()
 	}
@@ -425,7 +428,7 @@ func (r *run) start(t testing.TB, log io.Writer) {
 		understudytest.EachReplica(r.replicaOptions),
 		understudytest.ReplicaOptions(replica.WithFailoverHook(r.failover),
 			replica.WithMinInSync(p.MinInSync)),
-		understudytest.Load(p.load()),
+		understudytest.Load(p.load()), understudytest.OnValidator(r.invariants.add),
 		understudytest.ClientOptions(p.clientOptions()...),
 	}
 	if p.TinyWindow {
@@ -811,6 +814,7 @@ func (r *run) record(failures *failureRecorder) Record {
 	rec.Coverage = r.coverage
 	rec.LeakedHandlers = r.leaked
 	rec.StreamMemory = r.streamMemory
+	rec.InvalidReplicas = r.invariants.check()
 	rec.TakenPlaces = r.takenPlaces
 	rec.NegativeAccounts = r.coverage.Counts()[negativeAccount]
 	rec.Alive = r.alive
