@@ -324,7 +324,7 @@ func (m *taskModel) fire() {
 
 // check compares what the dispatcher reports with the model.
 func (m *taskModel) check() {
-	if err := m.d.valid(); err != nil {
+	if err := m.d.Valid(); err != nil {
 		m.t.Fatal(err)
 	}
 

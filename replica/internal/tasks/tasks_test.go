@@ -150,7 +150,7 @@ func TestRemovedTaskFreesItsPlace(t *testing.T) {
 		d := newDispatcher(0)
 		addDue(d, row)
 		leave(d)
-		if err := d.valid(); err != nil {
+		if err := d.Valid(); err != nil {
 			t.Errorf("%s: %v", stage, err)
 		}
 		if d.queue.Start() != nil || d.StartCall() != nil || d.HasCalls() {

@@ -5,8 +5,8 @@ import (
 	"math"
 )
 
-// valid returns an error if the tallies and the indexes of d disagree. It takes linear time.
-func (d *Dispatcher) valid() error {
+// Valid returns an error if the tallies and the indexes of d disagree. It takes linear time.
+func (d *Dispatcher) Valid() error {
 	for _, t := range d.tasks {
 		if err := t.valid(); err != nil {
 			return fmt.Errorf("task %q: %w", t.name, err)
