@@ -140,15 +140,26 @@ func (d *delivery) headOf(id laneID) *message {
 		return nil
 	}
 
+	head := l.first()
+	if d.mayBeOvertaken(head) {
+		head = d.skipPaused(l)
+	}
+	if head == nil || d.hasStarted(head) {
+		return nil
+	}
+	return head
+}
+
+// mayBeOvertaken reports whether the calls behind m may go first. A pause covers all calls of a
+// root, so only those of other roots do. A call with a ticket may have been sent before its pause.
+// The caller must hold caller.mu.
+func (d *delivery) mayBeOvertaken(m *message) bool { return d.outbox.isPaused(m) && !d.hasTicket(m) }
+
+// skipPaused returns the first call of l that may not be overtaken, or nil. The caller must hold
+// caller.mu.
+func (d *delivery) skipPaused(l *lane) *message {
 	for m := range l.all {
-		_, isFlying := d.flying[m.id()]
-		switch {
-		case d.hasTicket(m): // it may have been sent, even if it is paused now
-			return nil
-		case d.outbox.isPaused(m): // so are the later calls of its root, and others may overtake it
-		case isFlying:
-			return nil
-		default:
+		if !d.mayBeOvertaken(m) {
 			return m
 		}
 	}
