@@ -28,13 +28,20 @@ func (p *Primary) Demote() (*Backup, error) {
 		return nil, fmt.Errorf("orderstate: demote: epoch %d has entries up to %d, but is stable only to %d", p.epoch,
 			p.Last(), p.stable)
 	}
+	return p.demote(p.Last())
+}
 
+// Resign is like Demote for a log that need not be stable. No handover can follow it, because the
+// other replicas may lack entries. The backup may call BeginTakeover if it is elected again.
+func (p *Primary) Resign() (*Backup, error) { return p.demote(p.stable) }
+
+func (p *Primary) demote(stable OrderNum) (*Backup, error) {
 	b, err := NewBackup(p.h, p.epoch, p.first)
 	if err != nil {
 		return nil, err
 	}
 	b.executed = b.Last()
-	b.stable = b.Last()
+	b.stable = stable
 	b.stableIn = p.epoch
 
 	// The backup owns the log now. Give p an empty one, so that p cannot change the other.

@@ -69,6 +69,24 @@ func TestHandoverAndBack(t *testing.T) {
 	}
 }
 
+func TestResignedPrimaryTakesOverWithItsUnstableEntries(t *testing.T) {
+	p, _ := handoverPair(t, true)
+	stable := p.Stable()
+	b, err := p.Resign()
+	must(t, err)
+	if b.Stable() != stable || b.Last() != 3 {
+		t.Errorf("Stable = %d, Last = %d; want %d and 3", b.Stable(), b.Last(), stable)
+	}
+
+	takeover, err := b.BeginTakeover(2, nil, false)
+	must(t, err)
+	next, _, err := takeover.Complete(32)
+	must(t, err)
+	if next.First() != 4 {
+		t.Errorf("the new epoch starts at %d, want 4", next.First())
+	}
+}
+
 // A rejected handover changes nothing, so a normal takeover can follow.
 func TestInvalidHandoverIsRejected(t *testing.T) {
 	p, b := handoverPair(t, true)

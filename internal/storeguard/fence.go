@@ -74,6 +74,11 @@ func (g *Store) Reattach(ctx context.Context, stale election.State, c Claim, gen
 	}
 	want.Revision = generation * revisionsPerGeneration
 	want.InSyncRevision = want.Revision
+	if c.NewEpoch {
+		want.Epoch = uint64(want.Revision)
+		want.FirstOrderNum = 0 // no handover has fixed the start of this epoch
+	}
+
 	err = g.write(ctx, "reattach", want, func() error { return g.Election.Repair(ctx, stale, want) })
 	if election.IsUnknown(err) {
 		if _, readErr := g.Read(ctx); readErr == nil { // only a record of the new generation passes the fence

@@ -19,6 +19,10 @@ type Claim struct {
 	Revision int64
 	// LostUpTo raises election.Group.LostUpTo.
 	LostUpTo uint64
+	// CallsLost sets election.Group.Forced and CallsLost.
+	CallsLost bool
+	// NewEpoch makes [Store.Reattach] elect the record's primary again, in the same transaction.
+	NewEpoch bool
 }
 
 // ErrDiverged means that the group was changed independently in two copies of the store.
@@ -83,6 +87,10 @@ func (g *Store) planRepair(stale election.State, c Claim) (election.State, error
 
 	want.InSync = c.InSync
 	want.Group.LostUpTo = max(want.Group.LostUpTo, c.LostUpTo)
+	if c.CallsLost {
+		want.Group.Forced = true
+		want.Group.CallsLost = true
+	}
 
 	// A process that has seen a higher revision would reject the repaired record as stale.
 	want.Revision = max(stale.Revision, g.known.Revision, g.known.InSyncRevision, c.Revision)

@@ -13,12 +13,17 @@ const HeldBackReason = "not attempted: a handler that may have run before a loss
 // HoldBackTask turns t, a new timer of the given name, into a dead letter if it is that of a task.
 func (tx *Tx) HoldBackTask(name string, t *pb.Timer) {
 	if tx.db.catalog.TaskOf(TimerTable(name)) != nil {
-		t.Dead = true
-		t.Code = uint32(codes.Unknown)
+		HoldBack(t)
 	}
 }
 
-// IsHeldBack reports whether t is a result of HoldBackTask: a dead letter without a failed attempt.
+// HoldBack turns t, the timer of a task that has not been attempted, into a dead letter.
+func HoldBack(t *pb.Timer) {
+	t.Dead = true
+	t.Code = uint32(codes.Unknown)
+}
+
+// IsHeldBack reports whether t is a result of HoldBack: a dead letter without a failed attempt.
 func IsHeldBack(t *pb.Timer) bool {
 	return t.GetDead() && t.GetAttempts() == 0 && t.GetCode() == uint32(codes.Unknown)
 }

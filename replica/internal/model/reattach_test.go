@@ -91,7 +91,10 @@ func (w *reattachWorld) steps(from reattachState, visit func(step, reattachState
 			try(i, "exclude", names[j], func() { w.exclude(i, j) })
 		}
 		for k, store := range [...]string{"the old store", "store 1", "store 2"} {
-			try(i, "re-attach to", store, func() { w.reattach(i, k) })
+			try(i, "re-attach to", store, func() { w.reattach(i, k, byReattach) })
+			if from.stopped != 0 && w.versions[from.replicas[i].attempt.view].Primary == first(i) {
+				try(i, "re-elect itself in", store, func() { w.reattach(i, k, byReelection) })
+			}
 			if from.stored[k] == empty {
 				break // the empty stores are interchangeable
 			}
@@ -227,13 +230,13 @@ func (w *reattachWorld) exclude(i, j uint8) {
 	}
 }
 
-func (w *reattachWorld) reattach(i uint8, k int) {
+func (w *reattachWorld) reattach(i uint8, k int, how rewrite) {
 	r := &w.replicas[i]
 	id := &w.stored[k]
 	if r.attempt.view == empty || r.confirmed != inSyncOf(w.versions[r.attempt.view].State) {
 		return
 	}
-	if written := w.overwrite(r.attempt, *id, true); written != *id {
+	if written := w.overwrite(r.attempt, *id, how); written != *id {
 		*id, r.attempt, r.confirmed = written, guard{}, 0
 	}
 }
@@ -244,7 +247,7 @@ func (w *reattachWorld) repair(i uint8, k int) {
 	g := w.replicas[i].guard
 	id := &w.stored[k]
 	if w.versions[g.view].Primary == first(i) && w.versions[*id].generation < w.versions[g.view].generation {
-		*id = w.overwrite(g, *id, false)
+		*id = w.overwrite(g, *id, byRepair)
 	}
 }
 

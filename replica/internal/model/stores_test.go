@@ -189,18 +189,35 @@ func (s *stores) poll(attempt, peer guard) fenceResult {
 	})
 }
 
+// A rewrite is a way to overwrite the record of a store.
+type rewrite uint8
+
+const (
+	byRepair rewrite = iota
+	byReattach
+	byReelection // a reattachment that starts a new epoch
+)
+
 // overwrite returns the version after g has re-attached or repaired a store, or id if that fails.
-func (s *stores) overwrite(g guard, id versionID, reattach bool) versionID {
-	return cached(s, [3]any{g, id, reattach}, func() versionID {
+func (s *stores) overwrite(g guard, id versionID, how rewrite) versionID {
+	return cached(s, [3]any{g, id, how}, func() versionID {
 		store, c := s.open(g, id)
-		if claim := must(store.LastRecord()); reattach {
-			_ = store.Reattach(context.Background(), c.stored, claim, int64(g.generation))
-		} else {
+		claim := must(store.LastRecord())
+		claim.NewEpoch = how == byReelection
+		if how == byRepair {
 			_ = store.Reassert(context.Background(), c.stored, claim)
+		} else {
+			_ = store.Reattach(context.Background(), c.stored, claim, int64(g.generation))
 		}
 		if c.repaired == nil {
 			return id
 		}
-		return s.commit(id, s.versions[g.view].history, *c.repaired)
+
+		// Like any election, a reelection forks the history. Its bit is above those of the others.
+		history := s.versions[g.view].history
+		if how == byReelection {
+			history |= 1 << (4 + g.generation)
+		}
+		return s.commit(id, history, *c.repaired)
 	})
 }

@@ -28,6 +28,9 @@ func (e electionResult) isHandover() bool { return e.View.FirstOrderNum != 0 }
 // event describes the change of the primary. A primary that hands over because it stops also leaves
 // the in-sync set.
 func (e electionResult) event(succeedsSlowPrimary bool) *pb.Event {
+	if e.Former == e.View.Primary {
+		return &pb.Event{Kind: member.EventFailover, From: e.Former.Name, Reason: "an operator re-attached the group"}
+	}
 	if !e.isHandover() {
 		return &pb.Event{Kind: member.EventFailover, From: e.Former.Name, Reason: e.reason}
 	}

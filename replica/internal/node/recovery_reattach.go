@@ -10,6 +10,7 @@ import (
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/storeguard"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/core/member"
 )
 
 // A replica starts the next generation of the group's revisions in these steps:
@@ -19,10 +20,10 @@ import (
 //     earlier generations, including reads in progress. A candidate takes over only after it has
 //     accepted the record of its own election, so an election in the old etcd either shows in this
 //     check or has no effect. A member confirms each generation only once.
-//  3. It writes the record with the current epoch, and with an offset that puts later revisions
-//     into the new generation.
-//  4. With journals it hands over. The new epoch in the journals then replaces the fence, which is
-//     only in memory.
+//  3. It writes the record with an offset that puts later revisions into the new generation. The
+//     epoch stays the same, unless the primary must be elected again to mark its pending work.
+//
+// A replica with a journal records the fence there before it confirms it.
 
 // Reattach writes the group's record to an empty or stale store, after fencing the members against
 // every other store. without names the members that the operator has stopped. The protocol is
@@ -37,7 +38,8 @@ func (n *Node) Reattach(ctx context.Context, without []string) error {
 		return fmt.Errorf("replica: Reattach: %w", err)
 	}
 	in.log.Warn("re-attached the group to the store; destroy the old etcd's data",
-		"epoch", r.claim.Epoch, "in_sync", fmt.Sprint(r.claim.InSync), "without", fmt.Sprint(without))
+		"epoch", r.claim.Epoch, "in_sync", fmt.Sprint(r.claim.InSync), "without", fmt.Sprint(without),
+		"holds_pending_work", r.claim.CallsLost)
 	return nil
 }
 
@@ -81,7 +83,34 @@ func (r *reattachment) run(ctx context.Context) error {
 	if err := r.recordLoss(ctx); err != nil {
 		return err
 	}
-	return r.in.n.store.Reattach(ctx, r.stale, r.claim, current+1)
+
+	var reelected *member.Primary
+	if r.claim.CallsLost {
+		if reelected, err = r.in.m.AcceptLostCalls(); err != nil {
+			return err
+		}
+		r.claim.NewEpoch = reelected != nil
+	}
+
+	// After an error the write may still commit. The primary then steps down when it reads the record.
+	if err := r.in.n.store.Reattach(ctx, r.stale, r.claim, current+1); err != nil {
+		return err
+	}
+	if reelected != nil {
+		reelected.Handover.StepDown()
+	}
+	return nil
+}
+
+// mayHaveServedAlone reports whether the replicas named in without may have sent calls or run tasks
+// that the others do not know of. members are those that the old store could elect.
+//
+// At every level, a call leaves only once floor replicas have its entry. One of them must have been
+// a member, and the others may have joined it since.
+func mayHaveServedAlone(without []string, members []election.Member, floor int) bool {
+	isExcluded := func(m election.Member) bool { return slices.Contains(without, m.Name) }
+	names := slices.Compact(slices.Sorted(slices.Values(without)))
+	return len(names) >= floor && slices.ContainsFunc(members, isExcluded)
 }
 
 // recordLoss makes the numbers of topics jump if the operator has excluded replicas, which may have
@@ -147,6 +176,7 @@ func (r *reattachment) poll(ctx context.Context, generation int64) (previous int
 	if err != nil {
 		return 0, err
 	}
+	r.claim.CallsLost = mayHaveServedAlone(r.without, members, view.Group.Floor())
 
 	// No response may contradict the record that this replica is about to write.
 	for _, resp := range responses {

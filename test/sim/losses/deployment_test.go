@@ -357,7 +357,9 @@ const (
 
 // operate does what understudyctl dead-letters does for the shop.
 func (d *deployment) operate(ctx context.Context, action pb.DeadLetterAction) (all []*pb.DeadLettersResponse, _ error) {
-	primary, _ := d.shop.View().Replica(d.shop.Replica(d.shop.Primary()).Status().Name)
+	d.shop.Primary()
+	view := d.shop.View() // a deposed replica may still act as the primary
+	primary, _ := view.Locate(view.Primary)
 	conn, err := d.dialPeer(primary)
 	d.must(err)
 	defer conn.Close()

@@ -113,6 +113,10 @@ var ways = []way{
 	{name: "accept the only journal as stale", replicas: 1, lose: (*deployment).acceptOnlyJournal},
 	{name: "without two, with quorum commit", hasQuorum: true, lose: (*deployment).forceWithoutTwo},
 	{name: "without two, with a copied journal", lose: (*deployment).forceWithCopy},
+	{name: "reattach without the primary", replicas: 2, lose: (*deployment).reattachWithoutPrimary},
+	{name: "reattach without the successor", replicas: 2, lose: (*deployment).reattachWithoutSuccessor},
+	{name: "reattach without the successor, in memory", replicas: 2, isInMemory: true,
+		lose: (*deployment).reattachWithoutSuccessor},
 	{name: "without two, by default", isExact: true, lose: (*deployment).forceWithoutTwo},
 	{name: "copy the only directory", replicas: 1, isExact: true, lose: (*deployment).copyDirectory},
 }

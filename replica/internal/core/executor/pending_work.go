@@ -6,6 +6,7 @@ import (
 	"iter"
 
 	"google.golang.org/grpc/codes"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/understudy-rpc/understudy/internal/format"
 	"github.com/understudy-rpc/understudy/internal/numbering"
@@ -38,6 +39,8 @@ type Loss struct {
 	IsRestore bool
 	// IsReplacement is set if the rows are the leftovers of a replica that has kept running.
 	IsReplacement bool
+	// Unshared holds the entries in whose place the lost history may have others.
+	Unshared Unshared
 }
 
 // BootstrapRows marks the pending work of a new group. The caller must hold the state lock.
@@ -55,9 +58,9 @@ func (m *Machine) MarkUnfinished() {
 }
 
 // MarkPendingWork is like BootstrapRows for a primary that does not serve yet, after a forced
-// recovery. It logs the marks, and does not wait for the parked turns. now is Loss.Now.
-func (m *Machine) MarkPendingWork(ctx context.Context, now int64) error {
-	loss := Loss{Now: now, Protocol: m.Protocol()}
+// recovery. It logs the marks, and does not wait for the parked turns. See Loss for the arguments.
+func (m *Machine) MarkPendingWork(ctx context.Context, now int64, unshared Unshared) error {
+	loss := Loss{Now: now, Protocol: m.Protocol(), Unshared: unshared}
 	if loss.Protocol >= format.PendingWorkProtocol {
 		if err := m.MergeDiscarded(ctx, &pb.Discarded{UnfinishedUpTo: uint64(m.Executed())}); err != nil {
 			return err
@@ -68,10 +71,17 @@ func (m *Machine) MarkPendingWork(ctx context.Context, now int64) error {
 	// that call's reply, and would never be executed.
 	update := &pb.CallerUpdate{Retired: m.caller.ActiveSessions()}
 	flush := func() (err error) {
-		if len(update.GetRetired()) > 0 || len(update.GetWrites()) > 0 {
+		if proto.Size(update) > 0 {
 			_, err = m.Propose(ctx, &pb.Command{Kind: &pb.Command_Caller{Caller: update}})
 		}
 		update = new(pb.CallerUpdate)
+		return err
+	}
+
+	// The lost history lacks the tickets of the unshared entries, so the callee would not recognize
+	// a call by one. Close them first, because markCall holds back only the calls without a ticket.
+	update.Closed = m.caller.TicketsIssuedBy(unshared)
+	if err := flush(); err != nil {
 		return err
 	}
 
@@ -160,6 +170,11 @@ func (m *Machine) markTimer(row tables.Row, loss Loss) []byte {
 		return row.Value
 	}
 	timer.MaybeFired = true
+
+	// The handler that has started this task had no mark yet, and may have invented its key.
+	if isTask && loss.Unshared[orderstate.OrderNum(timer.GetSetBy())] {
+		tables.HoldBack(timer)
+	}
 	return tables.EncodeTimer(timer)
 }
 

@@ -1,6 +1,7 @@
 package member
 
 import (
+	"errors"
 	"fmt"
 
 	"github.com/understudy-rpc/understudy/orderstate"
@@ -68,13 +69,41 @@ func (pr *Primary) recordDiscarded() error {
 	return err
 }
 
+// AcceptLostCalls is called before this replica re-attaches the group without replicas that may
+// have served alone. Only the start of an epoch marks the pending work. So a primary that has begun
+// its work must be elected again, and AcceptLostCalls then returns it. The caller must write a
+// record with a new epoch, and call StepDown.
+func (m *State) AcceptLostCalls() (mustReelect *Primary, err error) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+
+	// A replica that is elected already has read the record, so it needs the decision itself.
+	if t := m.takeover(); t != nil {
+		t.forced = true
+		t.callsLost = true
+	}
+
+	switch pr := m.primary(); {
+	case pr == nil:
+	case pr.served:
+		pr.Handover.expectsReelection = true
+		return pr, nil
+	case pr.state.ReadyToServe(): // StartServing may be past the step that marks the work
+		return nil, errors.New("this replica is about to serve as the primary; try again once it does")
+	default:
+		pr.Forced = true
+		pr.callsLost = true
+	}
+	return nil, nil
+}
+
 // markPendingWork keeps the group from repeating the calls and the tasks of the entries that a
 // forced recovery has lost. It unlocks mu meanwhile.
 func (pr *Primary) markPendingWork() error {
 	m := pr.m
 	now := max(pr.now(), m.Wall().UnixMicro())
 	m.mu.Unlock()
-	err := m.Executor.MarkPendingWork(pr.Ctx, now)
+	err := m.Executor.MarkPendingWork(pr.Ctx, now, pr.unshared)
 	m.mu.Lock()
 	if pr.isOver() {
 		return ErrNotPrimary

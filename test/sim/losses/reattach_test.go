@@ -1,0 +1,159 @@
+package losses
+
+import (
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/understudy-rpc/understudy/understudytest/simnet"
+)
+
+// loseRecord deletes the shop's record. The other groups share the store, and keep theirs.
+func (d *deployment) loseRecord() { d.shop.Store().Delete(d.shop.Group()) }
+
+// reattach runs the command at a replica, once that has noticed the loss of the record.
+func (d *deployment) reattach(at int, without ...int) error {
+	time.Sleep(registrationsExpire)
+	var names []string
+	for _, i := range without {
+		names = append(names, host(i))
+	}
+	return d.shop.Replica(at).Reattach(d.t.Context(), names...)
+}
+
+// reattachWithoutPrimary continues with a backup that has not learned of its eviction.
+func (d *deployment) reattachWithoutPrimary() {
+	d.shop.Link(1).Partition()
+	d.isolate(1)
+	time.Sleep(5 * time.Second)
+	d.runWork()
+	d.crash(0)
+	d.loseRecord()
+	d.shop.Link(1).Heal()
+	d.heal(1)
+	d.must(d.reattach(1, 0))
+	d.startEmpty(0)
+}
+
+// reattachWithoutSuccessor continues with a primary that has not learned of its successor. Both have
+// run the work that became due before the primary's lease expired.
+func (d *deployment) reattachWithoutSuccessor() {
+	var links []simnet.Link
+	for _, other := range []string{host(1), "client1"} {
+		links = append(links, simnet.Link{From: host(0), To: other}, simnet.Link{From: other, To: host(0)})
+	}
+	d.shop.Link(0).Partition()
+	for _, l := range links {
+		d.shop.Network().Partition(l)
+	}
+	time.Sleep(10 * time.Second)
+	if primary := d.shop.View().Primary.Name; primary != host(1) {
+		d.t.Fatalf("the primary is %s, want %s", primary, host(1))
+	}
+
+	d.runWork()
+	d.crash(1)
+	d.loseRecord()
+	d.shop.Link(0).Heal()
+	for _, l := range links {
+		d.shop.Network().Heal(l)
+	}
+	d.must(d.reattach(0, 1))
+	d.startEmpty(1)
+}
+
+// One replica of three cannot have served alone.
+func TestReattachWithoutOneOfThreeHoldsNothingBack(t *testing.T) {
+	t.Parallel()
+	for dead, role := range []string{"primary", "backup"} {
+		t.Run(role, func(t *testing.T) {
+			t.Parallel()
+			synctest.Test(t, func(t *testing.T) {
+				d := deploy(t, way{isExact: true}, true, false)
+				d.beginWork()
+				d.loseRecord()
+				d.crash(dead)
+				d.runWork()
+				d.must(d.reattach(1-dead, dead))
+				if d.shop.View().Group.Forced {
+					t.Error("the record marks a forced recovery")
+				}
+				d.startEmpty(dead)
+				d.hastenTasks()
+				time.Sleep(40 * time.Second)
+
+				if letters := d.deadLetters(); len(letters) > 0 {
+					t.Errorf("the group has held back %q", letters)
+				}
+				for _, k := range kinds {
+					d.check(k) // this also needs the slots, which nobody has adopted
+				}
+			})
+		})
+	}
+}
+
+// The primary's takeover from itself must keep its clients, and must end at every level of safety.
+func TestPrimaryServesAgainAfterReattachWithoutItsBackups(t *testing.T) {
+	t.Parallel()
+	for _, w := range []way{
+		{name: "one of two", replicas: 2},
+		{name: "one of two, in memory", replicas: 2, isInMemory: true},
+		{name: "two of three", replicas: 3},
+		{name: "two of three, with quorum commit", replicas: 3, hasQuorum: true},
+	} {
+		t.Run(w.name, func(t *testing.T) {
+			t.Parallel()
+			synctest.Test(t, func(t *testing.T) {
+				d := deploy(t, w, false, false)
+				d.client = d.dial(d.shop)
+				conn := d.dial(d.shop)
+				d.must(call(t.Context(), conn, "Add", "key"))
+
+				backups := []int{1, 2}[:w.replicas-1]
+				d.loseRecord()
+				d.crash(backups...)
+				d.must(d.reattach(0, backups...))
+				if w.hasQuorum {
+					time.Sleep(15 * time.Second)
+					d.must(d.shop.ForceRecover(backups...))
+				}
+				d.startEmpty(backups...)
+
+				d.must(call(t.Context(), conn, "Add", "key"))
+				if got := d.count(d.shop, "key"); got != 2 {
+					t.Errorf("the count is %d, want 2", got)
+				}
+				if d.shop.View().Group.Forced {
+					t.Error("the next failover would hold back work again")
+				}
+			})
+		})
+	}
+}
+
+// With two of two replicas stopping in turn, the survivor can lose the store within its takeover.
+func TestReattachDuringATakeoverHoldsBackWork(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		d := deploy(t, way{replicas: 2}, false, false)
+		d.beginWork()
+		old := d.disks[1].Copy() // a copied journal makes the takeover wait for the other one
+		d.runWork()
+		d.crash(0, 1)
+		d.disks[1] = old
+		time.Sleep(registrationsExpire)
+		d.shop.Start(1)
+		time.Sleep(15 * time.Second)
+
+		d.loseRecord()
+		d.must(d.reattach(1, 0))
+		d.must(d.shop.ForceRecover(0))
+		d.startEmpty(0)
+		d.adopt()
+		time.Sleep(40 * time.Second)
+		for _, k := range kinds {
+			d.check(k)
+		}
+	})
+}
