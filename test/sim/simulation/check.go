@@ -470,7 +470,7 @@ func (v *verifier) checkLiveness() {
 			continue
 		}
 		excused := c.Code == codes.DataLoss || c.Code == codes.Canceled || v.isPoison(c) || c.brokeDeadlock()
-		if must && !c.wasAnswered() && !excused {
+		if must && !c.wasAnswered() && !excused && !c.Withheld {
 			v.failf("liveness: all faults ended at %v: %v", p.HealAt, c)
 		}
 
@@ -478,7 +478,7 @@ func (v *verifier) checkLiveness() {
 		if disaster := v.rec.Disaster; c.Waits && disaster.overlaps(c.Began, c.Ended) {
 			since = max(since, disaster.from) // until then it had no reason to return
 		}
-		if took := c.Ended - since; took > recoveryTimeout {
+		if took := ended - since; took > recoveryTimeout {
 			v.failf("liveness: all faults ended at %v: %v took %v", p.HealAt, c, took)
 		}
 	}

@@ -53,6 +53,8 @@ type Call struct {
 	// FirstFailed is when a nested call first returned its error, or 0. Ended is later if a replica
 	// replayed the error from the log.
 	FirstFailed time.Duration
+	// Withheld means that the calling group had to hold back this nested call, and has reported so.
+	Withheld bool
 }
 
 func (c Call) String() string {

@@ -42,6 +42,8 @@ const (
 	restoredJournal = "a group was restored from a journal"
 	replaced        = "a group was replaced"
 	raised          = "a group survived a power cut after its durability was raised"
+
+	reattachedAfterLoss = "a group was re-attached without replicas that may have served alone"
 )
 
 // maxDisasterLoad limits the workload of a Disaster, so that a stuck command fails quickly.
@@ -245,12 +247,24 @@ func (r *run) reattach() {
 	if n.isCrashed(at) {
 		at = running[d.Replica%len(running)]
 	}
+	began := r.elapsed()
 	r.retry("reattach", func(ctx context.Context) error { return r.cluster.Replica(at).Reattach(ctx, stopped...) })
+	mayHaveServedAlone := len(stopped) >= r.plan.MinInSync
+	if mayHaveServedAlone {
+		r.recordAcceptedLoss(began)
+	}
 	n.mu.Lock()
 	n.original = nil
 	n.mu.Unlock()
 	restart()
 	r.coverage.add(reattached, 1)
+
+	// The stopped replicas have run nothing, so the operator releases the tasks that were held back.
+	if mayHaveServedAlone {
+		r.coverage.add(reattachedAfterLoss, 1)
+		r.requireReady(r.allReplicas()...)
+		r.commandTasks(r, pb.DeadLetterAction_DEAD_LETTER_ACTION_RETRY, nil)
+	}
 }
 
 // raiseDurability restarts one replica after the other with an empty, synced disk. In between the

@@ -96,6 +96,7 @@ func (n *nemesis) forceRecovery(ctx context.Context, c pb.AdminClient, without s
 	n.mu.Unlock()
 	n.r.trace("force  recovery without %s", without)
 	n.r.coverage.add(forcedByCommand, 1)
+	defer n.r.recordAcceptedLoss(n.r.elapsed())
 	_, err = c.ForceRecover(ctx, &pb.ForceRecoverRequest{Group: name, Replica: without})
 	return err
 }
@@ -109,6 +110,14 @@ func (n *nemesis) acceptStale(ctx context.Context, c pb.AdminClient) error {
 		return err
 	}
 	n.r.trace("force  recovery from stale journals")
+	defer n.r.recordAcceptedLoss(n.r.elapsed())
 	_, err = c.ForceRecover(ctx, &pb.ForceRecoverRequest{Group: name, AcceptStale: true})
 	return err
+}
+
+// recordAcceptedLoss records that a command which began at from may have accepted a loss by now.
+func (r *run) recordAcceptedLoss(from time.Duration) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.losses = append(r.losses, span{from, r.elapsed()})
 }

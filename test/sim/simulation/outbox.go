@@ -162,7 +162,7 @@ func (v *verifier) checkDeadLetters(from, to *Record) (explained int) {
 	mayFail := to.Loss.Possible || to.Plan.Disks != journal.InMemory
 	switch {
 	case from.DeadCalls <= logged:
-	case from.Coverage.Counts()[forcedByCommand] > 0:
+	case from.Coverage.Counts()[forcedByCommand] > 0, from.Coverage.Counts()[reattachedAfterLoss] > 0:
 		// A forced recovery holds each unsent call for an operator, because a lost entry may have
 		// sent it.
 		explained += from.DeadCalls - logged

@@ -188,6 +188,7 @@ var Rare = slices.Concat([]string{
 	writeApplied,
 	forcedByCommand,
 	reattached,
+	reattachedAfterLoss,
 	restoredFile,
 	restoredJournal,
 	replaced,

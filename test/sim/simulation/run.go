@@ -46,6 +46,7 @@ type Record struct {
 	QuotaLifted    time.Duration // when a small state quota had ended
 	Disaster       span          // when the plan's Disaster was in progress
 	Discarded      span          // a restore may have discarded the writes of the calls that overlap it
+	AcceptedLosses []span        // the commands with which an operator has accepted a loss of entries
 	Disconnects    []disconnect
 	Recovered      []uint64        // the epochs whose primary had recovered its journal instead of joining
 	LostAttempts   []time.Duration // when an attempt of the other group's calls ended without an answer
@@ -136,6 +137,7 @@ type run struct {
 
 	mu            sync.Mutex        // guards the fields below
 	partitions    map[string][]span // by host; see recordPartition
+	losses        []span            // see Record.AcceptedLosses
 	clientsCutOff bool
 	calls         []Call
 	streams       []StreamCall
@@ -750,7 +752,7 @@ func (r *run) trace(format string, args ...any) {
 // record collects the results of the run.
 func (r *run) record(failures *failureRecorder) Record {
 	rec := Record{Plan: r.plan, Began: r.began, Problems: failures.all(), Disaster: r.disaster,
-		Discarded: r.discarded}
+		Discarded: r.discarded, AcceptedLosses: r.losses}
 	if r.nemesis != nil {
 		rec.Faults, rec.StalePeriods, rec.Loss = r.nemesis.injected, r.nemesis.stalePeriods, r.nemesis.loss()
 		for _, g := range r.groups[1:] {

@@ -192,6 +192,10 @@ func (r *Record) nestedCalls() (calls []Call) {
 		c := Call{Worker: -1000, Host: "the first group", Request: e.Request.nested(), Stable: true,
 			Began: when.from, Ended: when.to, FirstFailed: when.failed[e.Move.Text]}
 		c.setResult(e.Move)
+		if r.isWithheld(c) {
+			c.Withheld = true
+			c.Outcome = Rejected // no history was lost, so the second group must not have executed it
+		}
 		calls = append(calls, c)
 	}
 	for _, request := range r.discardedMoves() {
@@ -201,6 +205,16 @@ func (r *Record) nestedCalls() (calls []Call) {
 			Err: status.Error(codes.Canceled, "the first group has discarded the result")})
 	}
 	return calls
+}
+
+// isWithheld reports whether the nested call c was held back while an operator re-attached the first
+// group without replicas that may have served alone.
+func (r *Record) isWithheld(c Call) bool {
+	if r.Coverage.Counts()[reattachedAfterLoss] == 0 || c.Code != codes.Unknown {
+		return false
+	}
+	failed := c.FirstFailed + r.Second.Began.Sub(r.Began) // on the first group's clock
+	return r.Disaster.overlaps(failed, failed) && strings.Contains(c.Err.Error(), "nested call not sent")
 }
 
 // setResult sets the outcome of a nested call.

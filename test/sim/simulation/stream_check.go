@@ -28,6 +28,9 @@ func (v *verifier) checkStreams() {
 
 // checkStreamEnd checks that a streaming call was not canceled without a reason.
 func (v *verifier) checkStreamEnd(t StreamCall) {
+	// A forced recovery cancels the streams that are open, because they may have ended before.
+	metLoss := slices.ContainsFunc(v.rec.AcceptedLosses, func(s span) bool { return s.overlaps(t.Began, t.Ended) })
+
 	switch code := t.Code(); {
 	case code == codes.OK && (t.Method == "Chat" || t.Method == "Follow"):
 		for _, f := range v.rec.Failovers {
@@ -35,7 +38,7 @@ func (v *verifier) checkStreamEnd(t StreamCall) {
 				v.rec.Coverage.add("a bidirectional stream survived a takeover", 1)
 			}
 		}
-	case code == codes.Canceled && !t.Canceled && !v.rec.Gone[t.Host] &&
+	case code == codes.Canceled && !t.Canceled && !v.rec.Gone[t.Host] && !metLoss &&
 		!slices.ContainsFunc(v.rec.Plan.Faults, Fault.mayDisconnectClient):
 		v.failf("stream expiry: call was canceled although its caller was connected: %v", t)
 	}
