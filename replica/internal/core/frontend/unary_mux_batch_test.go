@@ -15,6 +15,7 @@ import (
 type callFunc func()
 
 func (f callFunc) serve() time.Duration { f(); return 0 }
+func (callFunc) isSerial() bool         { return false }
 
 // batchTrace records calls as dots, and batches as brackets.
 type batchTrace struct {
@@ -33,6 +34,7 @@ func (b *batchTrace) Cork()   { b.record("[") }
 func (b *batchTrace) Uncork() { b.record("]") }
 
 func (b *batchTrace) serve() time.Duration { b.record("."); return 0 }
+func (*batchTrace) isSerial() bool         { return false }
 
 func (b *batchTrace) want(t *testing.T, events string) {
 	t.Helper()
@@ -164,6 +166,8 @@ func (d contendedCall) serve() time.Duration {
 	time.Sleep(time.Duration(d))
 	return time.Duration(d)
 }
+
+func (contendedCall) isSerial() bool { return false }
 
 // Concurrent calls for the same keys wait for each other, which must not keep them out of batches.
 func TestContendedCallsCountAsFast(t *testing.T) {
