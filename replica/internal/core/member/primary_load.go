@@ -29,6 +29,7 @@ func (pr *Primary) countCall() {
 	now := pr.m.Clock()
 	pr.slow.lastCallAt = now
 	pr.load.meter.AddCall(now)
+	pr.load.meter.ObserveBacklog(now, len(pr.arriving))
 	pr.updateMode(now)
 }
 

@@ -28,7 +28,7 @@ const crowdedSessionsPerBatch = 4
 
 // Load is the load on a primary.
 type Load struct {
-	Busy             bool // calls arrive faster than the bucket drains; see Meter
+	Busy             bool // calls arrive faster than the bucket drains, or many wait; see Meter
 	SessionsPerBatch int  // the mean over the recent batches that were sent to the backups at Stable
 }
 
@@ -70,6 +70,10 @@ const (
 	maxDrain       = time.Second // the time in which a full bucket drains
 )
 
+// A backlog of busyBacklog calls fills the bucket. A primary that lacks CPU time would otherwise
+// stay quiet, because it needs the batches of a busy one to reach drainPerSecond.
+const busyBacklog = 16
+
 // A sample of the batches ends after sampleInterval or sampleCalls, whichever comes first.
 const (
 	sampleInterval = 500 * time.Millisecond
@@ -97,6 +101,14 @@ func (m *Meter) AddCall(now time.Duration) {
 		m.load.Busy = true
 	}
 	m.sample.calls++
+}
+
+// ObserveBacklog takes the number of calls that wait to be ordered.
+func (m *Meter) ObserveBacklog(now time.Duration, calls int) {
+	if calls >= busyBacklog {
+		m.emptyAt = now + maxDrain
+		m.load.Busy = true
+	}
 }
 
 // AddBatch counts a batch that has the requests of the given number of sessions, if there are any.

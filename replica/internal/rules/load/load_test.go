@@ -91,6 +91,24 @@ func TestPrimaryIsQuietOneSecondAfterAnyLoad(t *testing.T) {
 	}
 }
 
+func TestBacklogMakesASlowPrimaryBusy(t *testing.T) {
+	t.Parallel()
+	for _, backlog := range []int{busyBacklog - 1, busyBacklog} {
+		var meter Meter
+		var now time.Duration
+		for ; now < time.Minute; now += time.Second / 10 {
+			meter.AddCall(now)
+			meter.ObserveBacklog(now, backlog)
+		}
+		if got, want := meter.Load(now).Busy, backlog == busyBacklog; got != want {
+			t.Errorf("with a backlog of %d, Busy = %v", backlog, got)
+		}
+		if meter.Load(now + time.Second).Busy {
+			t.Errorf("the primary is still busy a second after a backlog of %d", backlog)
+		}
+	}
+}
+
 func TestSteadyAgreesWithTheMeter(t *testing.T) {
 	t.Parallel()
 	for _, perSecond := range []int{1, 100, 199, 200, 201, 400, 10_000} {
