@@ -7,7 +7,9 @@ import (
 	"testing"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/emptypb"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
@@ -79,6 +81,39 @@ func TestEachCertificateIsAPrincipal(t *testing.T) {
 			}
 			check(t, checkPrincipal(t.Context(), conn, holder.principal))
 		}
+	}
+}
+
+// A gateway has one certificate, and passes on the tokens and the idempotency keys of its users. An
+// ordinary handler can tell those apart, so its reply to one must not reach another.
+func TestUsersOfOneCertificateCannotShareAnIdempotencyKey(t *testing.T) {
+	t.Parallel()
+	const user = "OU=understudy-none;DNS:gateway"
+	chosen := replica.WithPrincipal(func(context.Context) string { return user })
+	for name, tc := range map[string]struct {
+		options  []replica.Option
+		metadata []string
+		want     codes.Code
+	}{
+		"token and key":     {nil, []string{"authorization", "ada", "idempotency-key", "1"}, codes.FailedPrecondition},
+		"only a token":      {nil, []string{"authorization", "ada"}, codes.OK},
+		"only a key":        {nil, []string{"idempotency-key", "1"}, codes.OK},
+		"token and call ID": {nil, []string{"authorization", "ada", "understudy-call-id", "1"}, codes.OK},
+		"chosen principal":  {[]replica.Option{chosen}, []string{"authorization", "ada", "idempotency-key", "1"}, codes.OK},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			d := newDeployment(t)
+			primary, backup, _ := d.startPair(server.WithOrdinaryHandlers(), server.WithReplicaOptions(tc.options...))
+			dir := d.ca.Issue(t.TempDir(), "none", "gateway")
+			ctx := metadata.AppendToOutgoingContext(t.Context(), tc.metadata...)
+			conns := []*grpc.ClientConn{d.dialStock(primary.Listen, dir), d.dialStock(backup.Listen, dir), d.dial(dir)}
+			for i, conn := range conns {
+				if _, err := add(ctx, conn, 1); status.Code(err) != tc.want {
+					t.Errorf("client %d: got %v, want %v", i, err, tc.want)
+				}
+			}
+		})
 	}
 }
 

@@ -23,7 +23,8 @@ var errWrongListener = status.Error(codes.PermissionDenied,
 // Only replicas may call it, so it trusts their description of a stock client. It needs its own
 // calls of SetMember.
 func (s *Server) NewForwarded() *Server {
-	config := Config{forwarded: true, Metadata: []string{wire.PrincipalKey}, Replica: s.config.Replica}
+	config := Config{forwarded: true, Metadata: []string{wire.PrincipalKey}, Replica: s.config.Replica,
+		IgnoresTokens: s.config.IgnoresTokens}
 	f := New(config, s.app, s.log, s.stopped)
 	f.public = s
 	f.onlyInterceptor.Store(true)
