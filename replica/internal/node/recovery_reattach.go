@@ -92,7 +92,7 @@ func (r *reattachment) run(ctx context.Context) error {
 		r.claim.NewEpoch = reelected != nil
 	}
 
-	// After an error the write may still commit. The primary then steps down when it reads the record.
+	// After an error the write may still commit. The primary then steps down at its next read.
 	if err := r.in.n.store.Reattach(ctx, r.stale, r.claim, current+1); err != nil {
 		return err
 	}

@@ -35,8 +35,8 @@ func (d *deployment) reattachWithoutPrimary() {
 	d.startEmpty(0)
 }
 
-// reattachWithoutSuccessor continues with a primary that has not learned of its successor. Both have
-// run the work that became due before the primary's lease expired.
+// reattachWithoutSuccessor continues with a primary that has not learned of its successor. Both
+// have run the work that became due before the primary's lease expired.
 func (d *deployment) reattachWithoutSuccessor() {
 	var links []simnet.Link
 	for _, other := range []string{host(1), "client1"} {
@@ -132,7 +132,7 @@ func TestPrimaryServesAgainAfterReattachWithoutItsBackups(t *testing.T) {
 	}
 }
 
-// With two of two replicas stopping in turn, the survivor can lose the store within its takeover.
+// An elected replica has read the record already, and may lose the store while it waits for a peer.
 func TestReattachDuringATakeoverHoldsBackWork(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

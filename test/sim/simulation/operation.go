@@ -259,7 +259,7 @@ func (r *run) reattach() {
 	restart()
 	r.coverage.add(reattached, 1)
 
-	// The stopped replicas have run nothing, so the operator releases the tasks that were held back.
+	// The stopped replicas have run nothing, so the operator releases the held tasks.
 	if mayHaveServedAlone {
 		r.coverage.add(reattachedAfterLoss, 1)
 		r.requireReady(r.allReplicas()...)

@@ -207,8 +207,8 @@ func (r *Record) nestedCalls() (calls []Call) {
 	return calls
 }
 
-// isWithheld reports whether the nested call c was held back while an operator re-attached the first
-// group without replicas that may have served alone.
+// isWithheld reports whether the nested call c was held back while an operator re-attached the
+// first group without replicas that may have served alone.
 func (r *Record) isWithheld(c Call) bool {
 	if r.Coverage.Counts()[reattachedAfterLoss] == 0 || c.Code != codes.Unknown {
 		return false

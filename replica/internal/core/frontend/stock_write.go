@@ -178,9 +178,9 @@ var errTokenWithoutPrincipal = status.Error(codes.FailedPrecondition, "understud
 	"idempotency key, but the token does not determine its principal, so another user with the same key would "+
 	"receive its reply; let replica.WithPrincipal return the token's user")
 
-// sharesKeysWithOtherUsers reports whether a call has a token, by which an ordinary handler can tell
-// its user, and an idempotency key in a space that other users may have too: that of all anonymous
-// callers, or that of a certificate, which a gateway uses for all its users.
+// sharesKeysWithOtherUsers reports whether a call has a token, by which an ordinary handler can
+// tell its user, and an idempotency key in a space that other users may have too: that of all
+// anonymous callers, or that of a certificate, which a gateway uses for all its users.
 func (c *Config) sharesKeysWithOtherUsers(ctx context.Context, caller metadata.MD) bool {
 	key := caller[wire.IdempotencyKey]
 	isSharedSpace := c.IgnoresTokens || wire.Principal(caller) == ""
