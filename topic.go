@@ -51,8 +51,9 @@ type Topic[V proto.Message] struct {
 // NewTopic declares a topic that keeps the newest keep events of each key. field names the uint64
 // field of V that holds an event's number. The topic's tables are named name and name + ".last".
 //
-// keep determines what Append deletes, so replicas must agree on it. To change it in a rolling
-// upgrade, switch to a second Topic of the same name once a [Migration] has started.
+// keep determines what Append deletes, so replicas must agree on it unless only ordinary handlers
+// append. To change it for other handlers in a rolling upgrade, switch to a second Topic of the
+// same name once a [Migration] has started.
 //
 // NewTopic panics if keep is not positive, or if [NewTable] rejects one of the names. replica.New
 // fails if V has no such field, or if the field is repeated or in a oneof.

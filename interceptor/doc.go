@@ -133,7 +133,7 @@
 // read-only stream's handler does get gRPC's error. To filter a handler's header and trailer, wrap
 // the context's ServerTransportStream, or the methods SendHeader and SetTrailer of a stream. Only
 // interceptors can call grpc.SetSendCompressor. It fails for a multiplexed call and for a stock
-// client's read, and they should ignore that error.
+// client's read or ordinary write, and they should ignore that error.
 //
 // Replicated metadata, such as the keys of replica.WithIncomingMetadata, precedes the message of a
 // unary request. If that could exceed a size limit, it travels in the metadata

@@ -18,7 +18,8 @@ package replica
 // checks its result. Below the level Stable, its call takes four network hops.
 //
 // Ordered streams stay deterministic, and methods with [WithPrimaryOnly] keep that behavior. See
-// also [WithDeterministic].
+// also [WithDeterministic]. If callers send both tokens and idempotency keys, derive their
+// principals from the tokens; see [WithPrincipal].
 //
 // [New] fails unless the service has [Tables], and [Replica.Serve] returns an [IncompatibleError]
 // if the group's protocol is below 4. A rolling upgrade may add or remove the option. Any replica

@@ -19,6 +19,8 @@ type Stats struct {
 
 // HandlerStats holds a method's totals since the process started, as a primary and as a backup. A
 // step runs a handler until it returns or waits for a side effect, nested call or stream message.
+// At the primary, an ordinary handler is one step, including its waits. A backup only applies its
+// outcome.
 //
 // Unstable: this serves Understudy's own packages and tests, and may change in any release.
 type HandlerStats struct {

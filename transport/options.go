@@ -160,10 +160,10 @@ func WithUnreplicated(services ...string) Option {
 // order information in the metadata, and the client sends each ordered request to every replica.
 //
 // By default the client takes that path until the primary is busy, which it is above 200 calls per
-// second over all clients, or in a burst of more than 32. The client then multiplexes its calls on
-// one stream to the primary, which relays them to the backups in batches. The guarantees are the
-// same either way. Fanning out saves the primary's outgoing bandwidth, but about doubles the CPU
-// per call under load.
+// second over all clients, in a burst of more than 32, or when 16 calls wait to be ordered. The
+// client then multiplexes its calls on one stream to the primary, which relays them to the backups
+// in batches. The guarantees are the same either way. Fanning out saves the primary's outgoing
+// bandwidth, but about doubles the CPU per call under load.
 func WithFanOut() Option { return func(c *config) { c.fanOut = true } }
 
 // WithHandlerCallsOnly fails calls with FailedPrecondition unless their context derives from a

@@ -42,7 +42,8 @@ type Unit struct {
 
 // NewUnit is like [New] for one replica, with two other defaults: all callers have the principal
 // replica.Anonymous, so that they can send idempotency keys, and errors such as a handler's panic
-// are logged to the test's output.
+// are logged to the test's output. A call of an ordinary handler with both a token and a key needs
+// another principal; see replica.WithPrincipal.
 func NewUnit[R Register](t testing.TB, register R, opts ...Option) *Unit {
 	t.Helper()
 	u := new(Unit)
