@@ -13,9 +13,11 @@
 // A share shrinks when other users arrive. Calls end by themselves, but streams and sessions do
 // not, so the ledger ends those, from the largest user first. A [Holding] is all the memory of one
 // stream. A stream is blocked while it waits for its receiver to read. A user first loses its
-// blocked streams, then its other streams, and then its newest sessions. The largest streams go
-// first, and among blocked ones of similar size, those that have been blocked longest. Whatever
-// streams and sessions hold, the user's calls have room for a quarter of its share.
+// blocked streams, then its other streams, and then its newest sessions. The streams that cost the
+// most go first, and among blocked ones of similar cost, those that have been blocked longest. A
+// stream costs its size, plus that of the user's streams that were aborted while it has been
+// blocked. Whatever streams and sessions hold, the user's calls have room for a quarter of its
+// share.
 //
 // The queueing delay of a call is the time for which it waits before it starts. Pushback is the
 // time for which a rejected caller should wait before it retries (gRFC A6).

@@ -33,6 +33,7 @@ type Holding struct {
 	closed    bool
 	blocked   int    // the calls of Block that Unblock has not undone
 	blockedAt uint64 // the value of Ledger.blocks when blocked became positive
+	displaced uint64 // the bytes of the user's streams that Reclaim has aborted since then
 }
 
 // Open returns an empty holding. Its owner must call Close.
@@ -164,6 +165,7 @@ func (h *Holding) Block() {
 	h.blocked++
 	if h.blocked == 1 {
 		h.blockedAt = h.ledger.blocks.Add(1)
+		h.displaced = 0
 	}
 }
 

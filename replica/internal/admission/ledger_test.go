@@ -142,6 +142,45 @@ func TestOrderOfAborts(t *testing.T) {
 	}
 }
 
+// Abandoned streams just fit the share, and a client that reads blocks for a moment on each large
+// message. Its first stream looks like a large unread one, so that may end.
+func TestReaderThatReconnectsOutlivesAbandonedStreams(t *testing.T) {
+	for _, percent := range []int{25, 50} {
+		l, a := newNoisyAccount()
+		for range 8 {
+			openStream(a, limit/100*7).Block()
+		}
+
+		for attempt := range 10 {
+			reader := openStream(a, 0)
+			reader.Keep(limit / 100 * percent)
+			reader.Block()
+			l.Reclaim()
+			reader.Close()
+			if attempt > 0 && reader.aborts > 0 {
+				t.Fatalf("with a message of %d %%, the reader has lost its stream %d", percent, attempt+1)
+			}
+		}
+	}
+}
+
+func TestStreamThatIsReadCostsOnlyItsSizeAgain(t *testing.T) {
+	l, a := newNoisyAccount()
+	small := openStream(a, limit/100*10)
+	small.Block()
+	for range 3 {
+		large := openStream(a, 0)
+		large.Keep(limit / 100 * 70)
+		large.Block()
+		l.Reclaim()
+		large.Close()
+		wantAborts(t, []*testStream{small, large}, 0, 1)
+
+		small.Unblock()
+		small.Block()
+	}
+}
+
 func TestSendThatOutlastsItsStreamAbortsNoOther(t *testing.T) {
 	l, a := newNoisyAccount()
 	streams := []*testStream{openStream(a, limit/2), openStream(a, limit/2)}

@@ -151,11 +151,25 @@ type candidate struct {
 	holdings  []*Holding
 	bytes     int
 	blockedAt uint64 // the earliest of the holdings, or notBlocked
+	displaced uint64 // the most of the blocked holdings
 }
 
 const notBlocked = math.MaxUint64
 
 func (c *candidate) isBlocked() bool { return c.blockedAt != notBlocked }
+
+// cost returns the size of a blocked stream, plus that of the user's streams that were aborted
+// while it was blocked.
+func (c *candidate) cost() uint64 { return uint64(c.bytes) + c.displaced }
+
+// addDisplaced adds the bytes of aborted streams to the cost of c, until its client next reads.
+func (c *candidate) addDisplaced(bytes int) {
+	for _, h := range c.holdings {
+		h.mu.Lock()
+		h.displaced += uint64(bytes)
+		h.mu.Unlock()
+	}
+}
 
 // candidates returns the user's candidates, newest first, and their total size.
 func (a *Account) candidates() (all []*candidate, bytes int) {
@@ -185,6 +199,7 @@ func (c *candidate) add(h *Holding) int {
 	defer h.mu.Unlock()
 	if h.blocked > 0 {
 		c.blockedAt = min(c.blockedAt, h.blockedAt)
+		c.displaced = max(c.displaced, h.displaced)
 	}
 	bytes := h.Bytes()
 	c.bytes += bytes
@@ -219,6 +234,7 @@ func (a *Account) abortStreams(target int) (excess, aborted int) {
 	// A backup cannot abort the blocked ordered streams of library clients. It must leave those to
 	// the primary, and not abort the healthy streams of its stock clients instead.
 	stillBlocked := 0
+	abortedBytes := 0
 	for _, c := range candidates {
 		isSpared := !c.isBlocked() && excess <= stillBlocked
 		if excess <= 0 || isSpared {
@@ -227,25 +243,37 @@ func (a *Account) abortStreams(target int) (excess, aborted int) {
 
 		if c.abort() {
 			excess -= c.bytes
+			abortedBytes += c.bytes
 			aborted++
 		} else if c.isBlocked() {
 			stillBlocked += c.bytes
+		}
+	}
+
+	for _, c := range candidates {
+		if c.isBlocked() {
+			c.addDisplaced(abortedBytes)
 		}
 	}
 	return excess, aborted
 }
 
 // compareCandidates sorts streams in the order in which they are aborted: the blocked ones before
-// the others, and the largest first, so that few must end.
+// the others, and of those the one with the highest cost first.
 //
-// Blocked streams whose sizes have the same power of two count as equal, and the one that has been
+// The cost begins as the size, so that one large unread stream does not end many small ones. A
+// large stream that has just blocked may have a reader too, but memory is too short to wait and
+// see. So its end raises the cost of the streams that stay blocked. Otherwise small abandoned
+// streams could keep the share for ever, and the reader would lose every stream that it opens.
+//
+// Blocked streams whose costs have the same power of two count as equal, and the one that has been
 // blocked longest goes first. A client that reads a busy stream blocks it again and again, but
 // never for long, and a few bytes more must not make it lose that stream before an unread one.
 func compareCandidates(x, y *candidate) int {
 	switch {
 	case x.isBlocked() && y.isBlocked():
-		bySize := cmp.Compare(bits.Len(uint(y.bytes)), bits.Len(uint(x.bytes)))
-		return cmp.Or(bySize, cmp.Compare(x.blockedAt, y.blockedAt))
+		byCost := cmp.Compare(bits.Len64(y.cost()), bits.Len64(x.cost()))
+		return cmp.Or(byCost, cmp.Compare(x.blockedAt, y.blockedAt))
 	case x.isBlocked():
 		return -1
 	case y.isBlocked():
