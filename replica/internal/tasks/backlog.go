@@ -14,8 +14,9 @@ const maxLimit = math.MaxInt32 / 4
 
 // A backlog holds the due timers of one task until they get one of its places, and shares those
 // among the owners. The owner with the fewest places goes next, unless it holds three quarters of
-// what the others leave. A receiver that hangs thus cannot take the last places. Among equal
-// owners, the retries get a quarter of the places, and the first attempts the rest.
+// what the others leave, rounded down. The last place is thus only for a name that holds none, so a
+// receiver that hangs cannot take it. Among equal owners, the retries get a quarter of the places,
+// and the first attempts the rest.
 //
 // Each timer may have an owner of its own, and format.TimerOverhead must cover its memory. So an
 // owner that holds no place is only a position in byOwner.
@@ -45,6 +46,9 @@ type owner struct {
 	isRetry bool
 }
 
+// sibling returns the other owner with the name of o.
+func (o owner) sibling() owner { return owner{o.name, !o.isRetry} }
+
 // A waiter is a timer in a backlog.
 type waiter struct {
 	key     string
@@ -55,8 +59,9 @@ type waiter struct {
 	isRetry bool
 
 	// These describe its owner, and are valid only while it is in a line.
-	taken int32
-	turn  uint64
+	nameHasPlace bool // the owner or its sibling holds one
+	taken        int32
+	turn         uint64
 }
 
 func (b *backlog) newWaiter(item timers.Item) *waiter {
@@ -71,10 +76,16 @@ func (w *waiter) owner() owner { return owner{w.ownerName(), w.isRetry} }
 
 // goesBefore prefers the owner with fewer places. Equal owners take turns.
 func (w *waiter) goesBefore(other *waiter) bool {
-	if w.taken != other.taken {
-		return w.taken < other.taken
+	return cmp.Or(cmp.Compare(w.rank(), other.rank()), cmp.Compare(w.turn, other.turn)) < 0
+}
+
+// rank orders the owners by their places, after those whose names hold none. Only those may take
+// the last place, so they must not wait behind the retries of a name that holds all the others.
+func (w *waiter) rank() int32 {
+	if !w.nameHasPlace {
+		return -1
 	}
-	return w.turn < other.turn
+	return w.taken
 }
 
 func (w *waiter) isBeforeByOwner(other *waiter) bool {
@@ -122,7 +133,7 @@ func (b *backlog) first() *waiter {
 	// If each task has an owner of its own, all owners are equal. By turns alone, retries that hang
 	// would then fill all places. If retries always went last, a steady load would starve them.
 	order := cmp.Or(
-		cmp.Compare(retry.taken, attempt.taken),
+		cmp.Compare(retry.rank(), attempt.rank()),
 		cmp.Compare(4*b.takenByRetries, b.taken),
 		cmp.Compare(retry.turn, attempt.turn),
 	)
@@ -155,22 +166,32 @@ func (b *backlog) forget(w *waiter) {
 }
 
 // mayStart reports whether the first timer may take a place. If it may not, no other may, because
-// its owner has the fewest.
+// its owner has the lowest rank.
 func (b *backlog) mayStart() bool {
 	first := b.first()
 	if first == nil || b.taken >= b.limit {
 		return false
 	}
+
+	// The minimum of one place is for each name. If its retries had a minimum too, a receiver that
+	// hangs would hold all places at a limit of 2 or 4.
 	takenByOthers := b.taken - int(first.taken)
-	return b.isFirstWithin(b.limit - takenByOthers)
+	isWithinShare := int(first.taken) < shareOf(b.limit-takenByOthers)
+	return isWithinShare || !first.nameHasPlace
 }
 
-// isFirstWithin reports whether there is a first timer, and its owner holds less than its share of
-// the given places. As in admission.Usage.Share, that is three quarters of them.
-func (b *backlog) isFirstWithin(places int) bool {
+// shareOf returns how many of the given places one owner may hold. As in admission.Usage.Share,
+// that is three quarters of them.
+func shareOf(places int) int { return places * 3 / 4 }
+
+// mayStartAlone reports whether there is a first timer, and it could take a place if no other owner
+// held one.
+func (b *backlog) mayStartAlone() bool {
 	first := b.first()
-	return first != nil && int(first.taken) < max(places*3/4, 1)
+	return first != nil && int(first.taken) < max(shareOf(b.limit), 1)
 }
+
+func (b *backlog) nameHasPlace(o owner) bool { return b.takenBy[o]+b.takenBy[o.sibling()] > 0 }
 
 // takeFirst removes the first timer, which must exist, and gives its owner a place.
 func (b *backlog) takeFirst() *waiter {
@@ -199,15 +220,30 @@ func (b *backlog) addPlaces(o owner, delta int) {
 	}
 }
 
-// changeOwner calls change, which may change the timers or the places of o, and updates its line.
+// changeOwner calls change, which may change the timers or the places of o, and updates the
+// lines. The rank of the sibling depends on those places too.
 func (b *backlog) changeOwner(o owner, change func()) {
-	before := b.firstOf(o)
-	if before != nil {
-		b.lineOf(o).Delete(before)
-	}
+	first := b.leaveLine(o)
+	firstOfSibling := b.leaveLine(o.sibling())
 
 	change()
 
+	b.joinLine(o, first)
+	b.joinLine(o.sibling(), firstOfSibling)
+}
+
+// leaveLine takes o out of its line, and returns the timer that stood there, or nil.
+func (b *backlog) leaveLine(o owner) *waiter {
+	first := b.firstOf(o)
+	if first != nil {
+		b.lineOf(o).Delete(first)
+	}
+	return first
+}
+
+// joinLine puts the first timer of o, if it has one, into its line. before is the result of
+// leaveLine.
+func (b *backlog) joinLine(o owner, before *waiter) {
 	first := b.firstOf(o)
 	if first == nil {
 		return
@@ -223,6 +259,7 @@ func (b *backlog) changeOwner(o owner, change func()) {
 		first.turn = b.turns
 	}
 	first.taken = taken
+	first.nameHasPlace = b.nameHasPlace(o)
 	b.lineOf(o).Set(first)
 }
 

@@ -55,7 +55,7 @@ func (d *Dispatcher) failInterrupted() {
 	for _, t := range d.tasks {
 		t.interrupted = map[string]bool{}
 		for range max(t.backlog.limit, defaultLimit) {
-			if !t.backlog.isFirstWithin(t.backlog.limit) {
+			if !t.backlog.mayStartAlone() {
 				break
 			}
 			c := t.startCall()

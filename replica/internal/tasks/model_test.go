@@ -115,6 +115,10 @@ func (m *taskModel) takenBy(o owner) (n int) {
 	return n
 }
 
+func (m *taskModel) takenByName(o owner) int {
+	return m.takenBy(owner{o.name, false}) + m.takenBy(owner{o.name, true})
+}
+
 func (m *taskModel) firstOf(o owner) *modelTimer {
 	for _, timer := range m.inState(waiting) {
 		if timer.owner == o {
@@ -236,12 +240,13 @@ func (m *taskModel) next() *modelTimer {
 
 	line := slices.Clone(m.line)
 	slices.SortStableFunc(line, func(a, b owner) int {
-		return cmp.Or(m.takenBy(a)-m.takenBy(b), weight[a.isRetry]-weight[b.isRetry])
+		byFirstPlace := min(m.takenByName(a), 1) - min(m.takenByName(b), 1)
+		return cmp.Or(byFirstPlace, m.takenBy(a)-m.takenBy(b), weight[a.isRetry]-weight[b.isRetry])
 	})
 
 	for _, o := range line {
 		leftByOthers := m.limit - (len(m.calls) - m.takenBy(o))
-		isWithinShare := m.takenBy(o) == 0 || 4*(m.takenBy(o)+1) <= 3*leftByOthers
+		isWithinShare := m.takenByName(o) == 0 || 4*(m.takenBy(o)+1) <= 3*leftByOthers
 		if isWithinShare && len(m.calls) < m.limit {
 			return m.firstOf(o)
 		}
@@ -264,6 +269,10 @@ func (m *taskModel) start() {
 	m.calls = append(m.calls, c)
 	m.unfinished = append(m.unfinished, c)
 	m.updateLine(want.owner, true)
+
+	if m.limit > 1 && m.takenByName(want.owner) == m.limit {
+		m.t.Fatalf("%s holds all %d places", want.owner.name, m.limit)
+	}
 }
 
 func (m *taskModel) randomCall() *modelCall {

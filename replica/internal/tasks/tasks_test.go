@@ -183,6 +183,40 @@ func TestOwnerGetsThreeQuartersOfWhatTheOthersLeave(t *testing.T) {
 	}
 }
 
+// retryRows is like taskRows for timers whose first attempts have failed.
+func retryRows(keyFormat string, n int, dueUs int64) []tables.Row {
+	rows := taskRows(keyFormat, n, dueUs)
+	for i, row := range rows {
+		timer := tables.DecodeTimer(row.Value)
+		timer.Attempts = 1
+		rows[i].Value = tables.EncodeTimer(timer)
+	}
+	return rows
+}
+
+func TestOwnerWithRetriesLeavesAPlaceForItsNeighbour(t *testing.T) {
+	attempts := taskRows("hung/first%d", 200, 1)
+	retries := retryRows("hung/retry%d", 200, 1)
+	for limit, want := range map[int]int{2: 1, 3: 2, 4: 3, 8: 7, 100: 93} {
+		for _, batches := range [][][]tables.Row{{attempts, retries}, {retries, attempts}} {
+			d := newDispatcher(limit)
+			held := 0
+			for _, batch := range batches {
+				addDue(d, batch...)
+				held += len(startCalls(d))
+			}
+			if held != want {
+				t.Errorf("the owner holds %d of %d places, want %d", held, limit, want)
+			}
+
+			addDue(d, taskRows("bakery/%d", 1, 2)...)
+			if c := d.StartCall(); c == nil || c.Key != "bakery/0" {
+				t.Errorf("at the limit %d, the neighbour does not get the next place", limit)
+			}
+		}
+	}
+}
+
 func TestDepthSelectsTheOwner(t *testing.T) {
 	for name, c := range map[string]struct {
 		depth   int

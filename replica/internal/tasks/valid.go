@@ -92,6 +92,9 @@ func (b *backlog) validLines() error {
 		if taken := b.takenBy[w.owner()]; int(w.taken) != taken {
 			return fmt.Errorf("%q is in line with %d places, but its owner has %d", w.key, w.taken, taken)
 		}
+		if w.nameHasPlace != b.nameHasPlace(w.owner()) {
+			return fmt.Errorf("%q is in line with an outdated nameHasPlace of %t", w.key, w.nameHasPlace)
+		}
 	}
 
 	if inLines := b.firstAttempts.Len() + b.retries.Len(); inLines != owners {
