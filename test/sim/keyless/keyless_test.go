@@ -36,6 +36,7 @@ var (
 	serviceDesc = testservice.Describe("keyless.Service",
 		testservice.Unary("Write", service.write),
 		testservice.Unary("Poll", service.poll),
+		testservice.Unary("CallOut", service.callOut),
 		testservice.Unary("Read", service.read).ReadOnly())
 )
 
@@ -54,6 +55,15 @@ func (s service) write(ctx context.Context, d *durationpb.Duration) (*count, err
 func (service) poll(ctx context.Context, d *durationpb.Duration) (*count, error) {
 	counts.Get(ctx, "never written")
 	return nil, understudy.RetryOnChange(status.Error(codes.NotFound, "nothing"), d.AsDuration())
+}
+
+// callOut holds the lock during a side effect, which starts once the backups have the call.
+func (service) callOut(ctx context.Context, d *durationpb.Duration) (*count, error) {
+	_, err := understudy.SideEffect(ctx, "wait", func(context.Context) ([]byte, error) {
+		time.Sleep(d.AsDuration())
+		return nil, nil
+	})
+	return new(count), err
 }
 
 func (service) read(ctx context.Context, _ *durationpb.Duration) (*count, error) {
@@ -76,7 +86,8 @@ func start(t *testing.T, isOrdinary bool) *grpc.ClientConn {
 		return strings.Join(metadata.ValueFromIncomingContext(ctx, "user"), "")
 	})}
 	if isOrdinary {
-		options = append(options, replica.WithOrdinaryHandlers())
+		options = append(options, replica.WithOrdinaryHandlers(),
+			replica.WithDeterministic("/keyless.Service/CallOut"))
 	}
 	declare := transport.WithPrincipal(func(ctx context.Context) string {
 		md, _ := metadata.FromOutgoingContext(ctx)
@@ -91,9 +102,10 @@ func start(t *testing.T, isOrdinary bool) *grpc.ClientConn {
 
 // A caller makes the calls of one user, and records their outcomes.
 type caller struct {
-	ctx   context.Context
-	conn  *grpc.ClientConn
-	calls sync.WaitGroup
+	ctx     context.Context
+	conn    *grpc.ClientConn
+	timeout time.Duration
+	calls   sync.WaitGroup
 
 	mu       sync.Mutex
 	outcomes map[codes.Code]int
@@ -103,11 +115,11 @@ type caller struct {
 
 func newCaller(t *testing.T, conn *grpc.ClientConn, user string) *caller {
 	return &caller{ctx: metadata.AppendToOutgoingContext(t.Context(), "user", user), conn: conn,
-		outcomes: map[codes.Code]int{}, arrivals: map[time.Time]bool{}}
+		timeout: time.Minute, outcomes: map[codes.Code]int{}, arrivals: map[time.Time]bool{}}
 }
 
 func (c *caller) call(method string, d time.Duration) int64 {
-	ctx, cancel := context.WithTimeout(c.ctx, time.Minute)
+	ctx, cancel := context.WithTimeout(c.ctx, c.timeout)
 	defer cancel()
 	began := time.Now()
 	n := new(count)
@@ -130,12 +142,27 @@ func (c *caller) burst(method string, d time.Duration) {
 	}
 }
 
-// offer starts writes at random times, at load times the group's capacity, for the given period.
+// work starts workers that write one call after another for a period.
+func (c *caller) work(workers int, write, period time.Duration) {
+	end := time.Now().Add(period)
+	for range workers {
+		c.calls.Go(func() {
+			for time.Now().Before(end) {
+				c.call("Write", write)
+			}
+		})
+	}
+}
+
+// offer starts a few writes at random times, at load times the group's capacity, for a period.
 func (c *caller) offer(write time.Duration, load float64, period time.Duration) {
+	const atOnce = 4 // single calls would never form a batch
 	random := rand.New(rand.NewPCG(1, uint64(load*100)))
 	for end := time.Now().Add(period); time.Now().Before(end); {
-		c.calls.Go(func() { c.call("Write", write) })
-		time.Sleep(time.Duration(random.ExpFloat64() / load * float64(write)))
+		for range atOnce {
+			c.calls.Go(func() { c.call("Write", write) })
+		}
+		time.Sleep(time.Duration(atOnce * random.ExpFloat64() / load * float64(write)))
 	}
 }
 
@@ -158,15 +185,18 @@ func warmUp(t *testing.T, conn *grpc.ClientConn, write time.Duration) {
 	}
 }
 
-func TestSlowWritesShareTheirMessages(t *testing.T) {
-	const write = 200 * time.Microsecond
-	run(t, "burst", func(t *testing.T, conn *grpc.ClientConn) {
+func TestQueuedWritesShareTheirMessages(t *testing.T) {
+	const write, period = 200 * time.Microsecond, 200 * time.Millisecond
+	run(t, "64 workers", func(t *testing.T, conn *grpc.ClientConn) {
 		warmUp(t, conn, write)
 		writer := newCaller(t, conn, "ada")
-		writer.burst("Write", write)
+		writer.work(burstSize, write, period)
 		writer.wantSuccess(t, burstSize*write+5*time.Millisecond)
-		if got := len(writer.arrivals); got > burstSize/4 {
-			t.Errorf("%d replies arrived at %d instants, want at most %d", burstSize, got, burstSize/4)
+
+		calls := writer.outcomes[codes.OK]
+		if capacity := int(period / write); calls < capacity || len(writer.arrivals) > calls/5 {
+			t.Errorf("%d replies arrived at %d instants, want %d at a fifth as many",
+				calls, len(writer.arrivals), capacity)
 		}
 	})
 }
@@ -184,7 +214,7 @@ func TestReadDoesNotWaitBehindWrites(t *testing.T) {
 				reader.call("Read", 0)
 				writer.calls.Wait()
 			}
-			reader.wantSuccess(t, 4*time.Millisecond)
+			reader.wantSuccess(t, 2*time.Millisecond)
 		})
 	}
 }
@@ -205,7 +235,7 @@ func TestWriteDoesNotWaitBehindWaitingCalls(t *testing.T) {
 	})
 }
 
-// Both users share a connection, as behind a gateway, so their calls meet in one batch's queue.
+// Both users share a connection, as behind a gateway, so their calls arrive on one stream.
 func TestOverloadIsShedAndUsersTakeTurns(t *testing.T) {
 	const write = 700 * time.Microsecond
 	run(t, "one connection", func(t *testing.T, conn *grpc.ClientConn) {
@@ -227,5 +257,56 @@ func TestOverloadIsShedAndUsersTakeTurns(t *testing.T) {
 		if got := quiet.call("Read", 0); got != int64(served) {
 			t.Errorf("%d writes were executed, and %d succeeded", got, served)
 		}
+	})
+}
+
+// A fixed number of workers never overloads the group, but its queue is long.
+func TestQuietUserPassesAPoolOfWorkers(t *testing.T) {
+	const write = 700 * time.Microsecond
+	run(t, "one connection", func(t *testing.T, conn *grpc.ClientConn) {
+		warmUp(t, conn, write)
+		greedy := newCaller(t, conn, "greedy")
+		greedy.work(120, write, time.Second)
+
+		time.Sleep(500 * time.Millisecond)
+		quiet := newCaller(t, conn, "ada")
+		for range 10 {
+			quiet.call("Write", write)
+			time.Sleep(10 * time.Millisecond)
+		}
+		quiet.wantSuccess(t, 3*time.Millisecond)
+		greedy.calls.Wait()
+	})
+}
+
+// Unlike a timeout, a rejection proves that the call was not executed.
+func TestWritesWithShortDeadlinesAreShedInTime(t *testing.T) {
+	const write = 700 * time.Microsecond
+	for _, timeout := range []time.Duration{25 * time.Millisecond, 50 * time.Millisecond} {
+		run(t, fmt.Sprint(timeout), func(t *testing.T, conn *grpc.ClientConn) {
+			warmUp(t, conn, write)
+			c := newCaller(t, conn, "ada")
+			c.timeout = timeout
+			c.offer(write, 1.3, time.Second)
+			c.calls.Wait()
+
+			capacity := int(time.Second / write)
+			if c.outcomes[codes.DeadlineExceeded] > 0 || c.outcomes[codes.OK] < capacity*9/10 {
+				t.Errorf("got %v, want no timeout and about %d successes", c.outcomes, capacity)
+			}
+		})
+	}
+}
+
+// The next call waits for the lock, so output that is held back must not delay a side effect.
+func TestQueuedSideEffectsDoNotWaitForATimer(t *testing.T) {
+	run(t, "burst", func(t *testing.T, conn *grpc.ClientConn) {
+		c := newCaller(t, conn, "ada")
+		c.call("CallOut", 0)
+		warmUp(t, conn, 0)
+
+		c = newCaller(t, conn, "ada")
+		c.burst("CallOut", 100*time.Microsecond)
+		c.wantSuccess(t, burstSize*time.Millisecond)
 	})
 }

@@ -1,7 +1,6 @@
 package frontend
 
 import (
-	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -12,8 +11,6 @@ import (
 const (
 	// maxBatch limits the calls whose replies are held back together.
 	maxBatch = 128
-	// maxSerialQueue limits the slow serial calls that wait for a batch.
-	maxSerialQueue = maxBatch
 	// stallInterval is how often a batch is checked for progress. A call that blocks unexpectedly
 	// delays the others by at most two intervals.
 	stallInterval = time.Millisecond
@@ -37,17 +34,8 @@ const (
 type batchedCall interface {
 	// serve returns how long other calls delayed the call. It may block or call runtime.Goexit.
 	serve() (waited time.Duration)
-	// isSerial reports whether the call is a write without keys. Those run one at a time anyway, so
-	// a goroutine for each gains nothing.
-	isSerial() bool
-}
-
-// maxFastTime returns how long a call may take to be worth a place in a batch.
-func maxFastTime(c batchedCall) time.Duration {
-	if c.isSerial() {
-		return stallInterval
-	}
-	return work.SlowJob
+	// mayWait reports whether a replyHold may delay the reply, once serve has returned waited.
+	mayWait(waited time.Duration, now time.Time) bool
 }
 
 // corker holds back a stream's output between Cork and Uncork.
@@ -59,31 +47,30 @@ type corker interface {
 // batchRunner serves the calls of one stream. While calls are fast, one goroutine serves them in
 // batches: they do not contend for locks, and their order entries and replies are sealed, sent and
 // acknowledged together. Otherwise each call gets a goroutine.
-//
-// Serial calls may be ten times as slow as others. While they are, the batch serves only them.
 type batchRunner struct {
 	out       corker
 	workers   work.Pool
 	fastCalls atomic.Int64 // concurrent calls since the last backoff
+	hold      replyHold    // for concurrent calls
 
 	mu      sync.Mutex    // guards the fields below and the batches; acquired before the corker's lock
 	queue   []batchedCall // empty if current is nil
 	current *batch
 	served  int       // calls of the batches since the last stall
 	retryAt time.Time // no batch starts earlier
-	isSlow  bool      // the queue moves at the pace of slow serial calls
 }
 
 // batch is one goroutine's claim on the head of the queue.
 type batch struct {
 	started int // number of calls
-	serial  int // how many of those are serial
 	checked int // started at the previous check
 	checks  int
 	timer   *time.Timer
 }
 
-func newBatchRunner(out corker) *batchRunner { return &batchRunner{out: out} }
+func newBatchRunner(out corker) *batchRunner {
+	return &batchRunner{out: out, hold: replyHold{out: out}}
+}
 
 // close frees the idle goroutines. Calls that were added are still served.
 func (r *batchRunner) close() { r.workers.Close() }
@@ -93,40 +80,12 @@ func (r *batchRunner) close() { r.workers.Close() }
 func (r *batchRunner) add(calls []batchedCall) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if r.current == nil {
-		r.queue = calls
-		r.isSlow = false
-		r.startNext()
+	if r.current != nil {
+		r.queue = append(r.queue, calls...)
 		return
 	}
-
-	if r.isSlow {
-		calls = slices.DeleteFunc(calls, r.bypass)
-	}
-	r.queue = append(r.queue, calls...)
-}
-
-// bypass starts c beside the batch unless it is serial, and reports whether it did. A read would
-// otherwise wait for all queued writes, and its reply for the end of a batch.
-func (r *batchRunner) bypass(c batchedCall) bool {
-	if c.isSerial() {
-		return false
-	}
-	r.workers.Go(func() {
-		c.serve()
-		r.mu.Lock()
-		defer r.mu.Unlock()
-		r.flush()
-	})
-	return true
-}
-
-// flush sends the output that the current batch has held back so far. The caller must hold r.mu.
-func (r *batchRunner) flush() {
-	if r.current != nil {
-		r.out.Uncork()
-		r.out.Cork()
-	}
+	r.queue = calls
+	r.startNext()
 }
 
 // startNext starts the queued calls. The caller must hold r.mu, and no batch may be running.
@@ -147,9 +106,11 @@ func (r *batchRunner) startNext() {
 		r.workers.Go(func() {
 			began := time.Now()
 			waited := t.serve() // a batch would have avoided the contention
-			if time.Since(began)-waited <= maxFastTime(t) {
+			now := time.Now()
+			if now.Sub(began)-waited <= work.SlowJob {
 				r.fastCalls.Add(1)
 			}
+			r.hold.observe(t.mayWait(waited, now), now)
 		})
 	}
 	r.queue = nil
@@ -178,9 +139,6 @@ func (r *batchRunner) next(b *batch) batchedCall {
 	r.queue[0] = nil
 	r.queue = r.queue[1:]
 	b.started++
-	if t.isSerial() {
-		b.serial++
-	}
 	return t
 }
 
@@ -191,32 +149,17 @@ func (r *batchRunner) next(b *batch) batchedCall {
 func (r *batchRunner) check(b *batch) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if r.current != b { // it ended while the timer was firing
-		return
-	}
 	b.checks++
 	hasProgressed := b.started > b.checked
-
-	isFast := b.started*maxChecks >= b.checks*minTimedOutCalls
-	r.isSlow = b.serial > 0 && !isFast
-	if r.isSlow {
-		r.queue = slices.DeleteFunc(r.queue, r.bypass)
-	}
-	if r.isSlow && b.started > b.serial { // it has served other calls before it proved slow
-		r.flush()
-	}
-
-	// A long queue must reach the lock table, which alone sheds calls and lets users take turns.
-	mayStaySerial := r.isSlow && len(r.queue) <= maxSerialQueue
-
 	switch {
+	case r.current != b: // it ended while the timer was firing
 	case hasProgressed && b.checks < maxChecks:
 		b.checked = b.started
 		b.timer.Reset(stallInterval)
-	case hasProgressed && (isFast || mayStaySerial):
-		// The time is up, but the calls are fast enough. Do not count that as a stall, which could
-		// turn batching off just when the load is highest. Slow calls count by their time.
-		r.served += max(b.started, minTimedOutCalls)
+	case hasProgressed && b.started >= minTimedOutCalls:
+		// The time is up, but the batch has served many calls, so they are fast. Do not count that
+		// as a stall, which could turn batching off just when the load is highest.
+		r.served += b.started
 		r.end()
 	default:
 		// The batch has stalled. r.served counts the calls since the previous stall. If they are

@@ -15,7 +15,8 @@ import (
 type callFunc func()
 
 func (f callFunc) serve() time.Duration { f(); return 0 }
-func (callFunc) isSerial() bool         { return false }
+
+func (callFunc) mayWait(time.Duration, time.Time) bool { return false }
 
 // batchTrace records calls as dots, and batches as brackets.
 type batchTrace struct {
@@ -34,7 +35,8 @@ func (b *batchTrace) Cork()   { b.record("[") }
 func (b *batchTrace) Uncork() { b.record("]") }
 
 func (b *batchTrace) serve() time.Duration { b.record("."); return 0 }
-func (*batchTrace) isSerial() bool         { return false }
+
+func (*batchTrace) mayWait(time.Duration, time.Time) bool { return false }
 
 func (b *batchTrace) want(t *testing.T, events string) {
 	t.Helper()
@@ -167,7 +169,7 @@ func (d contendedCall) serve() time.Duration {
 	return time.Duration(d)
 }
 
-func (contendedCall) isSerial() bool { return false }
+func (contendedCall) mayWait(time.Duration, time.Time) bool { return false }
 
 // Concurrent calls for the same keys wait for each other, which must not keep them out of batches.
 func TestContendedCallsCountAsFast(t *testing.T) {
