@@ -103,7 +103,7 @@ func (m *Meter) AddCall(now time.Duration) {
 	m.sample.calls++
 }
 
-// ObserveBacklog takes the number of calls that wait to be ordered.
+// ObserveBacklog takes the number of writes that wait for their turn or are running.
 func (m *Meter) ObserveBacklog(now time.Duration, calls int) {
 	if calls >= busyBacklog {
 		m.emptyAt = now + maxDrain
