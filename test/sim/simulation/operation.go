@@ -258,13 +258,7 @@ func (r *run) reattach() {
 	n.mu.Unlock()
 	restart()
 	r.coverage.add(reattached, 1)
-
-	// The stopped replicas have run nothing, so the operator releases the held tasks.
-	if mayHaveServedAlone {
-		r.coverage.add(reattachedAfterLoss, 1)
-		r.requireReady(r.allReplicas()...)
-		r.commandTasks(r, pb.DeadLetterAction_DEAD_LETTER_ACTION_RETRY, nil)
-	}
+	r.coverage.add(reattachedAfterLoss, boolToInt(mayHaveServedAlone))
 }
 
 // raiseDurability restarts one replica after the other with an empty, synced disk. In between the

@@ -8,6 +8,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 
+	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/journal"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -96,7 +97,13 @@ func (n *nemesis) forceRecovery(ctx context.Context, c pb.AdminClient, without s
 	n.mu.Unlock()
 	n.r.trace("force  recovery without %s", without)
 	n.r.coverage.add(forcedByCommand, 1)
-	defer n.r.recordAcceptedLoss(n.r.elapsed())
+
+	// An intact journal lacks no entry that has sent a call, so nothing may be held back.
+	g := n.view().Group
+	hasEveryEntry := g.Level == understudy.Stable.String() && g.HasSyncedJournals() && !g.HasQuorumCommit()
+	if !hasEveryEntry || n.hasRolledBackDisk() {
+		defer n.r.recordAcceptedLoss(n.r.elapsed())
+	}
 	_, err = c.ForceRecover(ctx, &pb.ForceRecoverRequest{Group: name, Replica: without})
 	return err
 }
@@ -120,4 +127,10 @@ func (r *run) recordAcceptedLoss(from time.Duration) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.losses = append(r.losses, span{from, r.elapsed()})
+}
+
+func (r *run) hasAcceptedLoss() bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return len(r.losses) > 0
 }

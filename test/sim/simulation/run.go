@@ -312,6 +312,7 @@ func (r *run) play(t testing.TB, log io.Writer) (rec Record) {
 		<-r.first.over.reached
 	}
 	if p.Keys != nil {
+		r.releaseHeldTasks()
 		r.awaitBackground()
 	}
 	r.awaitHandlers()

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"hash/crc32"
+	"slices"
 	"sync"
 	"time"
 
@@ -72,6 +73,17 @@ func (r *run) discardTask(g *run, key []byte) {
 		r.coverage.discards.add(string(task.GetKey()), true)
 		r.coverage.add(taskDiscarded, 1)
 		r.coverage.add(runningTaskDiscarded, boolToInt(task.GetRunning()))
+	}
+}
+
+// releaseHeldTasks retries the tasks that an accepted loss has held back. Their keys are not
+// random, so the provider recognizes a repetition.
+func (r *run) releaseHeldTasks() {
+	if !slices.ContainsFunc(r.groups, (*run).hasAcceptedLoss) {
+		return
+	}
+	for _, g := range r.groups { // a task may have moved with its slot
+		r.commandTasks(g, pb.DeadLetterAction_DEAD_LETTER_ACTION_RETRY, nil)
 	}
 }
 
