@@ -36,7 +36,8 @@ that a stuck handler prevents.
 Use --verify-turns to test a new version of the service first. The command waits, without a timeout,
 until REPLICA has compared N turns (handler executions) with the primary since it started. On a
 mismatch the command reports the turn and changes nothing. If a message or a status code differed,
-REPLICA is also quarantined and is not elected: see promote.
+REPLICA is also quarantined and is not elected: see promote. A backup runs no ordinary handler, so
+this tests only the deterministic ones.
 
 This command requires an operator certificate: see --tls.`,
 		Example: `  understudyctl handover greeter

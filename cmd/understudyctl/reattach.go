@@ -19,7 +19,8 @@ func newReattach(flags *globalFlags) *cobra.Command {
 		Short: "Attach a running group to an empty etcd",
 		Long: `reattach writes the record of a running group to an etcd that is empty or stale. The group keeps its
 state and its clients, and rejects the old etcd from then on. Every in-sync replica must respond or
-be named in --without.
+be named in --without. If those number at least MinInSync, they may have served alone. Pending work
+then becomes dead letters, ordered streams are canceled, and a shard suspends its slots.
 
 If the new etcd has other endpoints, list the peer addresses of all running replicas in --move.
 They then use the endpoints in --etcd, with their current credentials, until they restart.
@@ -47,6 +48,10 @@ This command requires an operator certificate: see --tls.`,
 					return err
 				}
 				fmt.Fprintf(cmd.OutOrStdout(), "re-attached group %s\n", g.name)
+				if len(without) > 0 {
+					fmt.Fprintf(cmd.OutOrStdout(), "start the excluded replicas, and check for work that is held "+
+						"back: understudyctl dead-letters list %s\n", g.name)
+				}
 				return nil
 			})
 		},

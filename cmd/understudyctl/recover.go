@@ -25,7 +25,7 @@ After all replicas have stopped, a group waits for every in-sync replica, becaus
 hold the newest writes. The log names the missing ones. force-recover resumes the group without
 REPLICA. Writes that only REPLICA held are permanently lost, and clients that observed them receive
 DataLoss. If REPLICA returns, it joins as a new replica. If the lost entries may have sent calls,
-pending work becomes dead letters, and open streams are canceled; check dead-letters list afterwards.
+pending work becomes dead letters, and ordered streams are canceled; check dead-letters list then.
 
 At level Stable with disk.Sync any two journals hold all acknowledged writes, so this command is
 normally needed only if a single one of three or more is left, or if one is stale. If etcd is lost
