@@ -29,7 +29,6 @@ import (
 	"sync"
 
 	"github.com/understudy-rpc/understudy/internal/turn"
-	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
@@ -78,10 +77,9 @@ type ticket struct {
 	seqNum, lowWater uint64
 
 	// These fields are not replicated.
-	issuedOn   *link               // nil if another replica issued the ticket
-	issuedBy   orderstate.OrderNum // the entry that has the ticket; 0 if issuedOn is nil
-	sent       bool                // the current Sender has given the ticket to its call
-	replyBytes int                 // session.replyBytes when the ticket was issued
+	issuedOn   *link // nil if another replica issued the ticket
+	sent       bool  // the current Sender has given the ticket to its call
+	replyBytes int   // session.replyBytes when the ticket was issued
 }
 
 // lowWater returns the seqNum up to which all calls have their results in the log. A reply that was
@@ -207,18 +205,14 @@ func (c *Caller) ActiveSessions() (nonces [][]byte) {
 	return nonces
 }
 
-// TicketsIssuedBy returns the calls whose open tickets this replica has issued in the entries.
-func (c *Caller) TicketsIssuedBy(entries map[orderstate.OrderNum]bool) (calls []*pb.CallID) {
+// TicketTarget returns the group for which a call has an open ticket, if it has one.
+func (c *Caller) TicketTarget(call *pb.CallID) (target string, ok bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	for _, s := range c.sessions {
-		for _, t := range s.open {
-			if entries[t.issuedBy] {
-				calls = append(calls, t.id.toProto())
-			}
-		}
+	if t := c.tickets[idFromProto(call)]; t != nil {
+		return t.session.target, true
 	}
-	return calls
+	return "", false
 }
 
 // Snapshot returns the state. Replicas that have executed the same entries return equal messages.

@@ -196,7 +196,6 @@ func (s *Sender) issueIn(sess *session, ids []CallID) (g grant, err error) {
 	for _, id := range ids {
 		t := s.caller.tickets[id]
 		t.issuedOn = sess.link
-		t.issuedBy = g.loggedBy
 		t.reserve()
 		g.add(t)
 	}

@@ -29,7 +29,8 @@ func (e electionResult) isHandover() bool { return e.View.FirstOrderNum != 0 }
 // the in-sync set.
 func (e electionResult) event(succeedsSlowPrimary bool) *pb.Event {
 	if e.Former == e.View.Primary {
-		return &pb.Event{Kind: member.EventFailover, From: e.Former.Name, Reason: "an operator re-attached the group"}
+		return &pb.Event{Kind: member.EventFailover, From: e.Former.Name,
+			Reason: "an operator re-attached the group; its pending work is held back"}
 	}
 	if !e.isHandover() {
 		return &pb.Event{Kind: member.EventFailover, From: e.Former.Name, Reason: e.reason}

@@ -38,7 +38,7 @@ func (n *Node) Reattach(ctx context.Context, without []string) error {
 		return fmt.Errorf("replica: Reattach: %w", err)
 	}
 	in.log.Warn("re-attached the group to the store; destroy the old etcd's data",
-		"epoch", r.claim.Epoch, "in_sync", fmt.Sprint(r.claim.InSync), "without", fmt.Sprint(without),
+		"epoch", in.n.store.Known().Epoch, "in_sync", fmt.Sprint(r.claim.InSync), "without", fmt.Sprint(without),
 		"holds_pending_work", r.claim.CallsLost)
 	return nil
 }

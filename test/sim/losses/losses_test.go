@@ -117,6 +117,8 @@ var ways = []way{
 	{name: "reattach without the successor", replicas: 2, lose: (*deployment).reattachWithoutSuccessor},
 	{name: "reattach without the successor, in memory", replicas: 2, isInMemory: true,
 		lose: (*deployment).reattachWithoutSuccessor},
+	{name: "reattach at a cut-off backup", lose: (*deployment).reattachAtCutOffBackup},
+	{name: "reattach, restart and force", hasQuorum: true, lose: (*deployment).reattachAndRestart},
 	{name: "without two, by default", isExact: true, lose: (*deployment).forceWithoutTwo},
 	{name: "copy the only directory", replicas: 1, isExact: true, lose: (*deployment).copyDirectory},
 }

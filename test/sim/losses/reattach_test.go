@@ -5,6 +5,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/understudy-rpc/understudy/election/record"
 	"github.com/understudy-rpc/understudy/understudytest/simnet"
 )
 
@@ -35,31 +36,72 @@ func (d *deployment) reattachWithoutPrimary() {
 	d.startEmpty(0)
 }
 
-// reattachWithoutSuccessor continues with a primary that has not learned of its successor. Both
-// have run the work that became due before the primary's lease expired.
-func (d *deployment) reattachWithoutSuccessor() {
-	var links []simnet.Link
-	for _, other := range []string{host(1), "client1"} {
-		links = append(links, simnet.Link{From: host(0), To: other}, simnet.Link{From: other, To: host(0)})
+// loseSuccessors cuts off the first replicas of the shop, lets the others succeed them and run the
+// work, and then loses those together with the record. Both sides have run the work that became due
+// before the old primary's lease expired.
+func (d *deployment) loseSuccessors(successors ...int) {
+	others := []string{"client1"}
+	for _, i := range successors {
+		others = append(others, host(i))
 	}
-	d.shop.Link(0).Partition()
+
+	var links []simnet.Link
+	cutOff := len(d.disks) - len(successors)
+	for i := range cutOff {
+		d.shop.Link(i).Partition()
+		for _, other := range others {
+			links = append(links, simnet.Link{From: host(i), To: other}, simnet.Link{From: other, To: host(i)})
+		}
+	}
 	for _, l := range links {
 		d.shop.Network().Partition(l)
 	}
-	time.Sleep(10 * time.Second)
-	if primary := d.shop.View().Primary.Name; primary != host(1) {
-		d.t.Fatalf("the primary is %s, want %s", primary, host(1))
-	}
 
+	for began := time.Now(); d.shop.View().Primary.Name == host(0); time.Sleep(time.Second) {
+		if time.Since(began) > time.Minute {
+			d.t.Fatal("the primary has no successor")
+		}
+	}
+	time.Sleep(5 * time.Second) // the successor evicts the others
 	d.runWork()
-	d.crash(1)
+	d.crash(successors...)
 	d.loseRecord()
-	d.shop.Link(0).Heal()
+
+	for i := range cutOff {
+		d.shop.Link(i).Heal()
+	}
 	for _, l := range links {
 		d.shop.Network().Heal(l)
 	}
+}
+
+// reattachWithoutSuccessor continues with a primary that has not learned of its successor.
+func (d *deployment) reattachWithoutSuccessor() {
+	d.loseSuccessors(1)
 	d.must(d.reattach(0, 1))
 	d.startEmpty(1)
+}
+
+// reattachAtCutOffBackup continues with a backup that has the last entries of a deposed primary.
+func (d *deployment) reattachAtCutOffBackup() {
+	d.must(d.shop.Store().Client(d.shop.Group()).Configure(d.t.Context(), d.shop.View(), record.MinInSync(1)))
+	d.loseSuccessors(2)
+	d.crash(0)
+	d.must(d.reattach(1, 0, 2))
+	d.startEmpty(0, 2)
+}
+
+// reattachAndRestart restarts a deposed primary while its takeover waits for a second log.
+func (d *deployment) reattachAndRestart() {
+	d.loseSuccessors(1, 2)
+	d.must(d.reattach(0, 1, 2))
+	d.shop.Stop(0)
+	d.disks[0].Crash()
+	time.Sleep(registrationsExpire)
+	d.shop.Start(0)
+	time.Sleep(15 * time.Second)
+	d.must(d.shop.ForceRecover(1, 2))
+	d.startEmpty(1, 2)
 }
 
 // One replica of three cannot have served alone.

@@ -78,9 +78,8 @@ func (m *Machine) MarkPendingWork(ctx context.Context, now int64, unshared Unsha
 		return err
 	}
 
-	// The lost history lacks the tickets of the unshared entries, so the callee would not recognize
-	// a call by one. Close them first, because markCall holds back only the calls without a ticket.
-	update.Closed = m.caller.TicketsIssuedBy(unshared)
+	// Close the unshared tickets first, because markCall holds back only calls without a ticket.
+	update.Closed = m.unsharedTickets(unshared)
 	if err := flush(); err != nil {
 		return err
 	}
@@ -172,7 +171,8 @@ func (m *Machine) markTimer(row tables.Row, loss Loss) []byte {
 	timer.MaybeFired = true
 
 	// The handler that has started this task had no mark yet, and may have invented its key.
-	if isTask && loss.Unshared[orderstate.OrderNum(timer.GetSetBy())] {
+	isUnshared := loss.Unshared.turns[orderstate.OrderNum(timer.GetSetBy())]
+	if isTask && isUnshared && timer.GetAttempts() == 0 { // only a stable task is attempted
 		tables.HoldBack(timer)
 	}
 	return tables.EncodeTimer(timer)

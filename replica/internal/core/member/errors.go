@@ -130,7 +130,7 @@ func WaitError(ctx context.Context) error {
 var (
 	ErrDeposed = errors.New("replica: deposed: another replica was elected")
 	// ErrHandedOver ends the epoch of a primary that remains in the group as a backup.
-	ErrHandedOver = errors.New("replica: handed over to another replica")
+	ErrHandedOver = errors.New("replica: handed over the primary role")
 
 	errNewEpoch = errors.New("replica: another primary was elected")
 	errPrimary  = errors.New("replica: this replica is the primary")

@@ -6,6 +6,7 @@ import (
 
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/rules/verify"
 )
 
@@ -92,9 +93,16 @@ func (m *State) AcceptLostCalls() (mustReelect *Primary, err error) {
 		return nil, errors.New("this replica is about to serve as the primary; try again once it does")
 	default:
 		pr.Forced = true
-		pr.callsLost = true
+		pr.setCallsLost()
 	}
 	return nil, nil
+}
+
+// setCallsLost makes StartServing mark the pending work. It reads the inherited entries now,
+// because the log may drop them once they are stable.
+func (pr *Primary) setCallsLost() {
+	pr.callsLost = true
+	pr.unshared = executor.UnsharedAfter(pr.state.History(), pr.stableBefore)
 }
 
 // markPendingWork keeps the group from repeating the calls and the tasks of the entries that a
