@@ -5,6 +5,7 @@ import (
 	"flag"
 	"fmt"
 	"io"
+	"strings"
 	"time"
 
 	"github.com/understudy-rpc/understudy/bench/control"
@@ -17,8 +18,18 @@ import (
 
 const ordersCallers = 64
 
-// ordersNames are the systems, in the order of their figures.
-var ordersNames = []string{"orders", "orders-ordinary", "orders-raft-memdb", "orders-raft-maps"}
+// ordersSystems are the compared systems, with their titles in the reference.
+var ordersSystems = []figureRow{
+	{"orders", "Understudy, deterministic handlers"},
+	{"orders-ordinary", "Understudy, ordinary handlers"},
+	{"orders-raft-memdb", "hashicorp/raft with go-memdb"},
+	{"orders-raft-maps", "hashicorp/raft with Go maps"},
+}
+
+// ordersFigure returns the name of one of a system's figures.
+func ordersFigure(system, quantity string) string {
+	return strings.ReplaceAll(system, "-", "_") + "_" + quantity
+}
 
 // ordersRun is a run of the orders benchmark.
 type ordersRun struct {
@@ -37,6 +48,10 @@ type ordersRun struct {
 //
 //   - orders_cpu_us, orders_ordinary_cpu_us, orders_raft_memdb_cpu_us, orders_raft_maps_cpu_us: CPU
 //     time in µs per call, of the client and all servers.
+//   - The same with primary_cpu_us, backup_cpu_us and calls_per_s for cpu_us: The primary's part,
+//     the mean of the backups' parts, and the throughput.
+//   - The same with between_windows_cpu_us: What the servers have used during the windows of other
+//     systems, per call. No other figure includes it, so it must be no more than their idle cost.
 //   - orders_cpu_x_raft_memdb, orders_ordinary_cpu_x_raft_memdb: The ratios for deterministic and for
 //     ordinary handlers.
 //   - orders_cpu_x_raft_maps: The ratio for the cheaper of the two.
@@ -57,8 +72,19 @@ func Orders(args []string, out, errOut io.Writer) error {
 	return observe(time.Hour, out, o.measure)
 }
 
+// ordersSamples holds the measurements of one system.
+type ordersSamples struct {
+	windows []fleet.Window
+	last    fleet.Reading // at the end of the last window
+	between time.Duration // the servers' CPU time between the windows
+}
+
 func (o *ordersRun) measure(ctx context.Context, etcd string) error {
-	lineup, err := measure.StartLineup(ctx, ordersNames, fleet.DefaultConfig(), etcd, o.progress)
+	var names []string
+	for _, s := range ordersSystems {
+		names = append(names, s.name)
+	}
+	lineup, err := measure.StartLineup(ctx, names, fleet.DefaultConfig(), etcd, o.progress)
 	defer lineup.Stop()
 	if err != nil {
 		return err
@@ -68,63 +94,92 @@ func (o *ordersRun) measure(ctx context.Context, etcd string) error {
 		if _, err := f.YCSB(ctx, fill); err != nil {
 			return err
 		}
-		if _, err := o.window(ctx, f, o.calls/4); err != nil { // warms up
+		if _, err := new(ordersSamples).addWindow(ctx, f, o.calls/4); err != nil { // warms up
 			return err
 		}
 	}
 
-	times := make([][]float64, len(ordersNames)) // µs per call, by system and round
+	samples := make([]ordersSamples, len(names))
 	for round := range o.rounds {
 		for _, i := range lineup.Order(round) {
-			us, err := o.window(ctx, lineup.Fleets[i], o.calls)
+			w, err := samples[i].addWindow(ctx, lineup.Fleets[i], o.calls)
 			if err != nil {
-				return fmt.Errorf("%s: %w", ordersNames[i], err)
+				return fmt.Errorf("%s: %w", names[i], err)
 			}
-			times[i] = append(times[i], us)
-			fmt.Fprintf(o.progress, "round %d: %s: %.0f µs of CPU per call\n", round+1, ordersNames[i], us)
+			fmt.Fprintf(o.progress, "round %d: %s: %.0f µs of CPU per call\n",
+				round+1, names[i], measure.FindMetric("cpu").Value(w))
 		}
 	}
 
 	lineup.PrintNotes(o.out)
-	o.print(times[0], times[1], times[2], times[3])
+	for i, name := range names {
+		o.printSystem(name, samples[i])
+	}
+	cpu := func(i int) []float64 { return collectFigure(samples[i].windows, measure.FindMetric("cpu").Value) }
+	o.printRatios(cpu(0), cpu(1), cpu(2), cpu(3))
 	return nil
 }
 
-// window returns the CPU time per call of all processes, in microseconds.
-func (o *ordersRun) window(ctx context.Context, f *fleet.Fleet, calls int) (float64, error) {
+// addWindow measures some calls, until the servers are idle again.
+func (s *ordersSamples) addWindow(ctx context.Context, f *fleet.Fleet, calls int) (w fleet.Window, _ error) {
 	before, err := f.Usage(ctx)
 	if err != nil {
-		return 0, err
+		return w, err
 	}
+	for i, earlier := range s.last.Servers {
+		s.between += before.Servers[i].Since(earlier).CPU()
+	}
+
 	load := control.Command{Do: control.DoLoad, Callers: ordersCallers, YCSB: control.YCSBLoad{Limit: calls},
 		For: time.Hour}
-	if _, err := f.YCSB(ctx, load); err != nil {
-		return 0, err
+	r, err := f.YCSB(ctx, load)
+	if err != nil {
+		return w, err
 	}
 	if _, err := f.AwaitIdle(ctx); err != nil {
-		return 0, err
+		return w, err
 	}
-	after, err := f.Usage(ctx)
+	if s.last, err = f.Usage(ctx); err != nil {
+		return w, err
+	}
+	v, err := f.View(ctx)
 	if err != nil {
-		return 0, err
+		return w, err
 	}
 
-	used := after.Client.Since(before.Client).CPU()
-	for i, server := range after.Servers {
-		used += server.Since(before.Servers[i]).CPU()
+	w = fleet.Window{LoadReport: r.LoadReport, Client: s.last.Client.Since(before.Client)}
+	for i, server := range s.last.Servers {
+		if used := server.Since(before.Servers[i]); i == v.Leader() {
+			w.Primary = used
+		} else {
+			w.Backups = w.Backups.Plus(used)
+		}
 	}
-	return stats.Microseconds(used) / float64(calls), nil
+	s.windows = append(s.windows, w)
+	return w, nil
 }
 
-func (o *ordersRun) print(deterministic, ordinary, memDB, maps []float64) {
-	printMean := func(name string, times []float64) {
-		fmt.Fprintf(o.out, "%s_cpu_us=%.0f\n", name, stats.Sum(times)/float64(len(times)))
+// printSystem prints a system's totals per call. All windows have the same number of calls.
+func (o *ordersRun) printSystem(system string, s ordersSamples) {
+	printFigure := func(quantity string, value float64) {
+		fmt.Fprintf(o.out, "%s=%.0f\n", ordersFigure(system, quantity), value)
 	}
-	printMean("orders", deterministic)
-	printMean("orders_ordinary", ordinary)
-	printMean("orders_raft_memdb", memDB)
-	printMean("orders_raft_maps", maps)
+	mean := func(metric string) float64 {
+		return stats.Sum(collectFigure(s.windows, measure.FindMetric(metric).Value)) / float64(o.rounds)
+	}
+	calls := float64(o.rounds * o.calls)
+	backups := float64(len(s.last.Servers) - 1)
+	seconds := stats.Sum(collectFigure(s.windows, func(w fleet.Window) float64 { return w.Elapsed.Seconds() }))
 
+	printFigure("cpu_us", mean("cpu"))
+	printFigure("primary_cpu_us", mean("cpu_primary"))
+	printFigure("backup_cpu_us", mean("cpu_backups")/backups)
+	printFigure("calls_per_s", calls/seconds)
+	printFigure("between_windows_cpu_us", stats.Microseconds(s.between)/calls)
+}
+
+// printRatios prints the ratios of the total CPU times. Each argument has a value for each round.
+func (o *ordersRun) printRatios(deterministic, ordinary, memDB, maps []float64) {
 	printRatio := func(name string, ours, theirs []float64) {
 		low, high := stats.RatioInterval(ours, theirs)
 		printEstimate(o.out, name, stats.Sum(ours)/stats.Sum(theirs), low, high)

@@ -27,6 +27,7 @@ var publishedRuns = []publishedRun{
 	{"pause", Pause, "-only kill,hang,raft,handover,rows,sessions"},
 	{"defaults", Defaults, ""},
 	{"ordinary", Ordinary, ""},
+	{"orders", Orders, ""},
 	{"stragglers", Stragglers, ""},
 	{"peers", Peers, ""},
 	{"overload", Overload, ""},

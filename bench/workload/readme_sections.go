@@ -17,13 +17,15 @@ type section struct {
 }
 
 var sections = []section{
-	{report.ReadmeFile, "performance", []string{"pause", "peers", "stragglers", "defaults"}, formatReadme},
+	{report.ReadmeFile, "performance", []string{"pause", "peers", "stragglers", "defaults", "orders"}, formatReadme},
 	{report.ReferenceFile, "conditions",
-		[]string{"pause", "defaults", "ordinary", "stragglers", "peers", "overload", "restart"}, formatConditions},
+		[]string{"pause", "defaults", "ordinary", "orders", "stragglers", "peers", "overload", "restart"},
+		formatConditions},
 	{report.ReferenceFile, "failover", []string{"pause"}, formatFailover},
 	{report.ReferenceFile, "cpu", []string{"defaults"}, formatCPU},
 	{report.ReferenceFile, "throughput", []string{"defaults"}, formatThroughput},
 	{report.ReferenceFile, "ordinary", []string{"ordinary"}, formatOrdinary},
+	{report.ReferenceFile, "orders", []string{"orders"}, formatOrders},
 	{report.ReferenceFile, "slow-replica", []string{"stragglers"}, formatSlowReplica},
 	{report.ReferenceFile, "quorum-cpu", []string{"stragglers"}, formatQuorumCPU},
 	{report.ReferenceFile, "peers", []string{"peers"}, formatPeers},
@@ -73,6 +75,8 @@ func formatReadme(all *figures) string {
 		{"The slowest 1 % of writes, with one backup 30 ms away",
 			ms("backup_30_ms_away_p99_ms"), ms("raft_backup_30_ms_away_p99_ms")},
 		{"CPU time per call, at 800 calls/s", us("cpu_us_800_per_s"), us("baseline_cpu_us_800_per_s")},
+		{"CPU time per call of a realistic handler, with 64 callers", us("orders_cpu_us"),
+			us("orders_raft_memdb_cpu_us") + " with go-memdb, " + us("orders_raft_maps_cpu_us") + " with Go maps"},
 	})
 }
 
@@ -211,4 +215,22 @@ func formatOrdinary(all *figures) string {
 		"\nAt `Stable`, a call takes %s hops with an ordinary handler, and %s with a deterministic one.",
 		all.rounded("ordinary_hops"), all.rounded("deterministic_hops"))
 	return table.String()
+}
+
+func formatOrders(all *figures) string {
+	rows := [][]string{{"CPU per call in µs", "All processes", "Primary", "Each backup",
+		"Calls per second; higher is better"}}
+	for _, s := range ordersSystems {
+		row := []string{s.title}
+		for _, quantity := range []string{"cpu_us", "primary_cpu_us", "backup_cpu_us", "calls_per_s"} {
+			row = append(row, all.rounded(ordersFigure(s.name, quantity)))
+		}
+		rows = append(rows, row)
+	}
+
+	return report.Table(rows) + fmt.Sprintf(
+		"Deterministic handlers take %s times the CPU time of go-memdb, and ordinary ones %s.\n"+
+			"The cheaper kind takes %s times that of the maps.\n",
+		all.estimate("orders_cpu_x_raft_memdb", 2), all.estimate("orders_ordinary_cpu_x_raft_memdb", 2),
+		all.estimate("orders_cpu_x_raft_maps", 2))
 }
