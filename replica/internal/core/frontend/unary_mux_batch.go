@@ -34,8 +34,8 @@ const (
 type batchedCall interface {
 	// serve returns how long other calls delayed the call. It may block or call runtime.Goexit.
 	serve() (waited time.Duration)
-	// mayWait reports whether a replyHold may delay the reply, once serve has returned waited.
-	mayWait(waited time.Duration, now time.Time) bool
+	// slack returns how long a replyHold may delay the reply, once serve has returned waited.
+	slack(waited time.Duration, now time.Time) time.Duration
 }
 
 // corker holds back a stream's output between Cork and Uncork.
@@ -110,7 +110,7 @@ func (r *batchRunner) startNext() {
 			if now.Sub(began)-waited <= work.SlowJob {
 				r.fastCalls.Add(1)
 			}
-			r.hold.observe(t.mayWait(waited, now), now)
+			r.hold.observe(t.slack(waited, now), now)
 		})
 	}
 	r.queue = nil

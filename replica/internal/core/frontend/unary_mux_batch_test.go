@@ -16,7 +16,7 @@ type callFunc func()
 
 func (f callFunc) serve() time.Duration { f(); return 0 }
 
-func (callFunc) mayWait(time.Duration, time.Time) bool { return false }
+func (callFunc) slack(time.Duration, time.Time) time.Duration { return 0 }
 
 // batchTrace records calls as dots, and batches as brackets.
 type batchTrace struct {
@@ -36,7 +36,7 @@ func (b *batchTrace) Uncork() { b.record("]") }
 
 func (b *batchTrace) serve() time.Duration { b.record("."); return 0 }
 
-func (*batchTrace) mayWait(time.Duration, time.Time) bool { return false }
+func (*batchTrace) slack(time.Duration, time.Time) time.Duration { return 0 }
 
 func (b *batchTrace) want(t *testing.T, events string) {
 	t.Helper()
@@ -169,7 +169,7 @@ func (d contendedCall) serve() time.Duration {
 	return time.Duration(d)
 }
 
-func (contendedCall) mayWait(time.Duration, time.Time) bool { return false }
+func (contendedCall) slack(time.Duration, time.Time) time.Duration { return 0 }
 
 // Concurrent calls for the same keys wait for each other, which must not keep them out of batches.
 func TestContendedCallsCountAsFast(t *testing.T) {

@@ -5,54 +5,68 @@ import (
 	"time"
 )
 
-// holdTime is how long a replyHold delays a reply at most.
-const holdTime = 3 * time.Millisecond
+const (
+	// minHold is the shortest delay that is worth a timer.
+	minHold = time.Millisecond
+	// maxHold is how long a replyHold delays a reply at most.
+	maxHold = 10 * time.Millisecond
+	// holdPause is how long the stream stays uncorked after a call that must not wait. That is
+	// usually enough for the acknowledgements of that call to arrive.
+	holdPause = 3 * time.Millisecond
+)
 
 // A replyHold lets queued writes without keys share their messages and their writes to the journal.
 // Such calls are too slow for a batch, which would also hide them from the lock table, where calls
 // are shed and users take turns. So they keep their goroutines, and only their output waits.
 //
-// The stream is corked while every call that ends may wait. Any other call, for example a read,
-// uncorks it for holdTime, which is usually enough for that call's acknowledgements to arrive.
+// Each call that ends has a slack, and the stream is corked until the first slack is used up.
 type replyHold struct {
 	out corker
 
-	mu          sync.Mutex  // guards the fields below; acquired before the corker's lock
-	timer       *time.Timer // nil unless the stream is corked
-	hasReplies  bool        // a call has ended since the timer started
+	mu          sync.Mutex    // guards the fields below; acquired before the corker's lock
+	timer       *time.Timer   // nil unless the stream is corked
+	until       time.Time     // when the timer fires
+	next        time.Duration // the slack of the last call that has ended in this hold, or 0
 	pausedUntil time.Time
 }
 
-// observe is called when a call has ended, with the result of its method mayWait.
-func (h *replyHold) observe(mayWait bool, now time.Time) {
+// observe is called when a call with the given slack has ended.
+func (h *replyHold) observe(slack time.Duration, now time.Time) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	switch {
-	case !mayWait:
-		h.pausedUntil = now.Add(holdTime)
+	case slack < minHold:
+		h.pausedUntil = now.Add(holdPause)
 		h.release()
 	case h.timer != nil:
-		h.hasReplies = true
+		h.next = slack
+		if slack < h.until.Sub(now) {
+			h.until = now.Add(slack)
+			h.timer.Reset(slack)
+		}
 	case !now.Before(h.pausedUntil):
-		h.begin()
+		h.begin(slack)
 	}
 }
 
-// begin corks the stream for holdTime. The caller must hold h.mu.
-func (h *replyHold) begin() {
+// begin corks the stream for d. The caller must hold h.mu.
+func (h *replyHold) begin(d time.Duration) {
 	h.out.Cork()
-	h.hasReplies = false
+	h.until = time.Now().Add(d)
+	h.next = 0
 
 	var timer *time.Timer
-	timer = time.AfterFunc(holdTime, func() {
+	timer = time.AfterFunc(d, func() {
 		h.mu.Lock()
 		defer h.mu.Unlock()
 		if h.timer != timer { // it was released while the timer was firing
 			return
 		}
 		h.release()
-		if h.hasReplies {
-			h.begin()
+
+		// The queue is still moving, and its next reply would otherwise get a message of its own.
+		if h.next > 0 {
+			h.begin(h.next)
 		}
 	})
 	h.timer = timer
@@ -67,11 +81,16 @@ func (h *replyHold) release() {
 	}
 }
 
-// mayWait implements batchedCall. The hold at most doubles the delay of a call that has queued for
-// holdTime, and must not use up the time that the lock table has left for the reply.
-func (c *muxCall) mayWait(waited time.Duration, now time.Time) bool {
-	m := c.invocation.Method
-	isSerial := m != nil && !m.IsKeyed() && !m.ReadOnly
-	hasTime := c.deadline.IsZero() || c.deadline.Sub(now) > 10*holdTime
-	return isSerial && waited >= holdTime && hasTime
+// slack implements batchedCall. A write without keys may wait for a third of the time that it has
+// queued. A call whose deadline is near needs its remaining time for the reply, and so
+// leaves less.
+func (c *muxCall) slack(waited time.Duration, now time.Time) time.Duration {
+	if m := c.invocation.Method; m == nil || m.IsKeyed() || m.ReadOnly {
+		return 0
+	}
+	slack := min(waited/3, maxHold)
+	if !c.deadline.IsZero() {
+		slack = min(slack, c.deadline.Sub(now)/10)
+	}
+	return slack
 }
