@@ -22,7 +22,7 @@ type Difference struct {
 var Inherent = []Difference{
 	deterministicHandler, replicatedContext, containedPanic, unseenPanic, writesComplete, discardedRun, writesTakeTurns,
 	changedWrite, failedAfterWrite, failedAfterStep, readAhead, attempts, restart, entryReplica, waitForReady, overload,
-	unstoredReply, sharedHeader,
+	unstoredReply, sharedHeader, reservedField,
 }
 
 var (
@@ -39,6 +39,10 @@ var (
 	containedPanic = Difference{
 		"A handler's panic that no interceptor recovers fails the call, not the process.",
 		"The call would crash one replica after another.",
+	}
+	reservedField = Difference{
+		"A reply lacks the unknown fields whose numbers its type [reserves](../guides/migrations.md#remove-a-field).",
+		"Stored rows keep a removed field, which may be a secret.",
 	}
 	unseenPanic = Difference{
 		"A recovery interceptor sees no panic of a deterministic or primary-only write, of an ordered stream, or " +

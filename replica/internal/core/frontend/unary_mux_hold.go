@@ -82,8 +82,7 @@ func (h *replyHold) release() {
 }
 
 // slack implements batchedCall. A write without keys may wait for a third of the time that it has
-// queued. A call whose deadline is near needs its remaining time for the reply, and so
-// leaves less.
+// queued. A call whose deadline is near has less slack, because its reply needs that time.
 func (c *muxCall) slack(waited time.Duration, now time.Time) time.Duration {
 	if m := c.invocation.Method; m == nil || m.IsKeyed() || m.ReadOnly {
 		return 0
