@@ -192,10 +192,7 @@ func (r *Record) nestedCalls() (calls []Call) {
 		c := Call{Worker: -1000, Host: "the first group", Request: e.Request.nested(), Stable: true,
 			Began: when.from, Ended: when.to, FirstFailed: when.failed[e.Move.Text]}
 		c.setResult(e.Move)
-		if r.isWithheld(c) {
-			c.Withheld = true
-			c.Outcome = Rejected // no history was lost, so the second group must not have executed it
-		}
+		c.Withheld = r.isWithheld(c)
 		calls = append(calls, c)
 	}
 	for _, request := range r.discardedMoves() {
@@ -207,14 +204,20 @@ func (r *Record) nestedCalls() (calls []Call) {
 	return calls
 }
 
-// isWithheld reports whether the nested call c was held back while an operator re-attached the
-// first group without replicas that may have served alone.
+// isWithheld reports whether the first group held back the nested call c when it resumed after an
+// accepted loss. The outcome is unknown, because the call may have left under a ticket that the new
+// primary does not know to be stable.
 func (r *Record) isWithheld(c Call) bool {
-	if r.Coverage.Counts()[reattachedAfterLoss] == 0 || c.Code != codes.Unknown {
+	if c.Code != codes.Unknown || !strings.Contains(c.Err.Error(), "nested call not sent") {
 		return false
 	}
+
+	// A forced recovery returns once the group is ready. An election may still follow a reattach.
 	failed := c.FirstFailed + r.Second.Began.Sub(r.Began) // on the first group's clock
-	return r.Disaster.overlaps(failed, failed) && strings.Contains(c.Err.Error(), "nested call not sent")
+	return slices.ContainsFunc(r.AcceptedLosses, func(loss span) bool {
+		isSameDisaster := r.Disaster.overlaps(loss.from, loss.to) && r.Disaster.overlaps(failed, failed)
+		return isSameDisaster || loss.overlaps(failed-time.Second, failed)
+	})
 }
 
 // setResult sets the outcome of a nested call.
