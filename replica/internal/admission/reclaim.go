@@ -264,7 +264,7 @@ func (a *Account) abortStreams(target int) (excess, aborted int) {
 // The cost begins as the size, so that one large unread stream does not end many small ones. A
 // large stream that has just blocked may have a reader too, but memory is too short to wait and
 // see. So its end raises the cost of the streams that stay blocked. Otherwise small abandoned
-// streams could keep the share for ever, and the reader would lose every stream that it opens.
+// streams could keep the share forever, and the reader would lose every stream that it opens.
 //
 // Blocked streams whose costs have the same power of two count as equal, and the one that has been
 // blocked longest goes first. A client that reads a busy stream blocks it again and again, but
