@@ -204,7 +204,7 @@ func (r *Record) nestedCalls() (calls []Call) {
 	return calls
 }
 
-// isWithheld reports whether the first group held back the nested call c when it resumed after an
+// isWithheld reports whether the first group held back the nested call c, which was pending at an
 // accepted loss. The outcome is unknown, because the call may have left under a ticket that the new
 // primary does not know to be stable.
 func (r *Record) isWithheld(c Call) bool {
@@ -212,12 +212,26 @@ func (r *Record) isWithheld(c Call) bool {
 		return false
 	}
 
-	// A forced recovery returns once the group is ready. An election may still follow a reattach.
-	failed := c.FirstFailed + r.Second.Began.Sub(r.Began) // on the first group's clock
+	offset := r.Second.Began.Sub(r.Began) // converts to the first group's clock
 	return slices.ContainsFunc(r.AcceptedLosses, func(loss span) bool {
-		isSameDisaster := r.Disaster.overlaps(loss.from, loss.to) && r.Disaster.overlaps(failed, failed)
-		return isSameDisaster || loss.overlaps(failed-time.Second, failed)
+		const timersFire = time.Second // the overdue ones make their calls once the group resumes
+		wasPending := c.Began+offset <= r.resumedAfter(loss.from)+timersFire
+		return wasPending && c.FirstFailed+offset >= loss.from
 	})
+}
+
+// resumedAfter returns when the first takeover after t began to serve, or t if there was none.
+func (r *Record) resumedAfter(t time.Duration) time.Duration {
+	var later []time.Duration
+	for _, f := range r.Failovers {
+		if at := f.ServingAt.Sub(r.Began); at >= t {
+			later = append(later, at)
+		}
+	}
+	if later == nil {
+		return t
+	}
+	return slices.Min(later)
 }
 
 // setResult sets the outcome of a nested call.
