@@ -5,6 +5,7 @@ import (
 	"errors"
 	"os"
 	"slices"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -249,6 +250,25 @@ func TestStatusCountsTheCallsThatAwaitAnAdoption(t *testing.T) {
 
 		if got := outbox(); before.Calls == 0 || got.Calls+got.Dead < before.Calls {
 			t.Errorf("the outbox was %+v, and is %+v after the restore", before, got)
+		}
+	})
+}
+
+// The lost run has drawn the same random numbers, and its side effect has returned nothing either.
+func TestEmptyResultOfAParkedHandlerHoldsBackNoTask(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		d := deploy(t, way{hasQuorum: true}, false, false)
+		d.beginWork()
+		d.forceWithoutTwo()
+		d.adopt()
+		time.Sleep(40 * time.Second)
+
+		isHeld := func(kind string) bool {
+			return slices.ContainsFunc(d.deadLetters(), func(key string) bool { return strings.HasPrefix(key, kind) })
+		}
+		if isHeld("timer that is firing, slow") || !isHeld("unfinished call that pays under a reference, slow") {
+			t.Errorf("the dead letters are %q, want only the payment whose key is from a result", d.deadLetters())
 		}
 	})
 }
