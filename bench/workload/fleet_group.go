@@ -104,7 +104,8 @@ func (g *fleetGroup) findPrimary(ctx context.Context) (node.Report, error) {
 			continue
 		}
 		r, err := node.Ask(ctx, p, node.Command{Do: node.DoStatus})
-		if err != nil || (r.IsPrimary && r.IsReady) {
+		isServing := r.IsPrimary && r.IsReady
+		if err != nil || isServing {
 			return r, err
 		}
 	}
