@@ -33,10 +33,13 @@ type Plan struct {
 	OneWay      *pb.OneWayCall // if set, add this call to the outbox instead of sending it
 }
 
+// UnknownSlot is the slot of a call that may have keys, which the sender cannot extract.
+const UnknownSlot = -1
+
 // A Route selects the group for the next ticket of one call. It is not safe for concurrent use.
 type Route interface {
-	// Locate returns the group, and the call's slot or a negative number if it has none. After an
-	// error nothing is sent.
+	// Locate returns the group and the call's slot. That is UnknownSlot, or another negative number
+	// if the call has none. After an error nothing is sent.
 	Locate(ctx context.Context) (to Callee, slot int, err error)
 	// Redirect records that the group has answered Moved.
 	Redirect(moved EffectResult)

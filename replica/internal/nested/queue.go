@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/understudy-rpc/understudy/internal/slot"
+	"github.com/understudy-rpc/understudy/internal/turn"
 )
 
 // A queue holds the calls to one target. Each call is in exactly one lane. It begins among the
@@ -34,14 +35,18 @@ func newLane(id laneID) *lane { return &lane{id, newSortedMap[*message]()} }
 
 // A laneID selects the calls of a slot, or the calls without a slot that name one group.
 type laneID struct {
-	slot  int    // negative if the calls have no slot, or if the sender does not know it
-	group string // empty if the calls have a slot
+	slot  int    // as from turn.Route.Locate
+	group string // empty if the calls may have a slot
 }
+
+// unknownLane has the calls whose key the sender cannot extract. A call stays there even after a
+// Moved reply has named its slot, because the next one may have the same.
+var unknownLane = laneID{slot: turn.UnknownSlot}
 
 // laneOf returns the lane for m, whose route has reported the given slot. m must be decoded.
 func laneOf(m *message, slot int) laneID {
 	id := laneID{slot: slot}
-	if slot < 0 {
+	if slot < 0 && id != unknownLane {
 		id.group = m.call.GetGroup()
 	}
 	return id
@@ -75,7 +80,14 @@ func (q *queue) remove(m *message) {
 	}
 }
 
-// move puts m, which must be in q, into another lane. It goes ahead of the younger calls there.
+// admits reports whether an arrival may move to the given lane now. unknownLane never exists beside
+// another one, because both could have calls of one slot, which would overtake each other.
+func (q *queue) admits(id laneID) bool {
+	hasUnknown := q.lanes[unknownLane] != nil
+	return len(q.lanes) == 0 || hasUnknown == (id == unknownLane)
+}
+
+// move puts m, which must be in q, into another lane.
 func (q *queue) move(m *message, to laneID) {
 	q.remove(m)
 	if q.lanes[to] == nil {

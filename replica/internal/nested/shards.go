@@ -16,7 +16,7 @@ import (
 //  3. Each group that is not busy gets a batch of the first heads in its line.
 //
 // A round reads neither the line of a busy group nor the calls behind a head, so the calls for a
-// failed shard do not slow down the others.
+// failed shard do not slow down the others, unless the sender cannot extract a call's key.
 
 // maxSortedCalls is how many arrivals a round moves to their lanes. A new primary with a large
 // backlog would otherwise send nothing until it had decoded all calls.
@@ -52,20 +52,27 @@ func (d *delivery) sortArrivals(callee turn.Callee) error {
 		if err != nil {
 			return err
 		}
-		d.moveToLane(m, laneOf(m, slot))
+		if !d.moveToLane(m, laneOf(m, slot)) {
+			return nil // the end of a batch starts another round
+		}
 	}
 
 	d.wake() // the next round sorts the rest
 	return nil
 }
 
-// moveToLane moves m to another lane, unless m has left the outbox.
-func (d *delivery) moveToLane(m *message, id laneID) {
+// moveToLane moves the first arrival m to its lane, unless it has left the outbox. It returns false
+// if m must wait among the arrivals.
+func (d *delivery) moveToLane(m *message, id laneID) bool {
 	d.caller.mu.Lock()
 	defer d.caller.mu.Unlock()
 	if d.outbox.get(m.Key) != m {
-		return
+		return true
 	}
+	if !d.queue.admits(id) {
+		return false
+	}
+
 	d.queue.move(m, id)
 	if !d.outbox.isPaused(m) { // otherwise the head stays the same
 		d.changed = append(d.changed, id)
@@ -77,6 +84,7 @@ func (d *delivery) moveToLane(m *message, id laneID) {
 	if m.lane.first() != m && !isFlying {
 		m.call = nil
 	}
+	return true
 }
 
 // reviewIfDue periodically treats all lanes as changed. No event tells the outbox that a slot has
@@ -110,18 +118,12 @@ func (d *delivery) placeLanes(callee turn.Callee) error {
 			continue
 		}
 
-		to, slot, err := head.routeTo(callee).Locate(d.ctx)
+		to, _, err := head.routeTo(callee).Locate(d.ctx)
 		switch {
 		case err != nil:
 			d.lines.leave(id)
 			postponed = append(postponed, id)
 			return err
-		case slot >= 0 && laneOf(head, slot) != id:
-			// A Moved reply has named the slot of a call whose key the sender cannot extract. All
-			// such calls share a lane, which this one would block while its shard is down.
-			d.lines.leave(id)
-			d.moveToLane(head, laneOf(head, slot))
-			d.changed = append(d.changed, id)
 		case !head.route.IsDue():
 			d.lines.leave(id)
 			postponed = append(postponed, id)

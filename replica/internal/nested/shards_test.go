@@ -36,7 +36,7 @@ type shardedService struct {
 	executed map[flow]int
 	lookups  int
 
-	hidesKeys  bool              // the sender learns the slot of a call only from a Moved reply
+	hideEvery  int               // the sender learns the slot of each nth call only from a Moved reply
 	interrupts int               // how many of the next batches end after they have got tickets
 	failures   int               // how many of the next lookups fail
 	openedAt   map[uint64]string // the shard of each session
@@ -137,7 +137,7 @@ func (m movingShard) Open(ctx context.Context) (turn.Session, error) {
 
 func (m movingShard) RouteOneWay(call *pb.OneWayCall) turn.Route {
 	r := &movingRoute{shard: m}
-	_, _ = fmt.Sscan(call.GetMethod(), new(int), &r.slot)
+	_, _ = fmt.Sscan(call.GetMethod(), new(int), &r.slot, &r.number)
 	return r
 }
 
@@ -145,6 +145,7 @@ func (m movingShard) RouteOneWay(call *pb.OneWayCall) turn.Route {
 type movingRoute struct {
 	shard   movingShard
 	slot    int
+	number  int // of the call in its flow
 	moves   int
 	retryAt time.Time
 }
@@ -158,8 +159,9 @@ func (r *movingRoute) Locate(context.Context) (to turn.Callee, id int, _ error) 
 		s.failures--
 		return nil, 0, errNoConnection
 	}
-	if s.hidesKeys && r.moves == 0 {
-		return r.shard.Shard("a"), -1, nil
+	isHidden := s.hideEvery > 0 && r.number%s.hideEvery == 0
+	if isHidden && r.moves == 0 {
+		return r.shard.Shard("a"), turn.UnknownSlot, nil
 	}
 	return r.shard.Shard(s.ownerOf(r.slot)), r.slot, nil
 }
@@ -222,8 +224,8 @@ func (s *shardedService) stop() {
 	}
 }
 
-// act takes a random step, which may move a slot to one of the given shards.
-func (s *shardedService) act(random *rand.Rand, pauses *sync.WaitGroup, owners string) {
+// act takes a random step.
+func (s *shardedService) act(random *rand.Rand, pauses *sync.WaitGroup) {
 	f := flow{key: random.IntN(3), slot: random.IntN(6)}
 	delay := time.Duration(random.IntN(1<<random.IntN(10)))*time.Millisecond + time.Microsecond
 	switch random.IntN(14) {
@@ -231,7 +233,7 @@ func (s *shardedService) act(random *rand.Rand, pauses *sync.WaitGroup, owners s
 		shard := string(rune('a' + random.IntN(3)))
 		s.locked(func() { s.isDead[shard] = !s.isDead[shard] })
 	case 1:
-		s.locked(func() { s.owners[f.slot] = string(owners[random.IntN(len(owners))]) })
+		s.locked(func() { s.owners[f.slot] = string(rune('a' + random.IntN(3))) })
 	case 2:
 		pauses.Go(func() {
 			ctx, cancel := context.WithTimeout(s.t.Context(), delay)
@@ -253,23 +255,16 @@ func (s *shardedService) act(random *rand.Rand, pauses *sync.WaitGroup, owners s
 }
 
 func TestOutboxKeepsItsOrderWhileShardsDieReturnAndMove(t *testing.T) {
-	for name, tt := range map[string]struct {
-		hidesKeys bool
-		owners    string
-	}{
-		"known keys": {owners: "abc"},
-		// A slot that moved to "a" would execute a new call there, ahead of a redirected one.
-		"unknown keys": {hidesKeys: true, owners: "bc"},
-	} {
+	for name, hideEvery := range map[string]int{"known keys": 0, "unknown keys": 1, "some unknown keys": 3} {
 		for seed := range uint64(30) {
 			t.Run(fmt.Sprint(name, "/", seed), func(t *testing.T) {
 				synctest.Test(t, func(t *testing.T) {
 					s := newShardedService(t)
-					s.hidesKeys = tt.hidesKeys
+					s.hideEvery = hideEvery
 					random := rand.New(rand.NewPCG(seed, 0))
 					var pauses sync.WaitGroup
 					for range 400 {
-						s.act(random, &pauses, tt.owners)
+						s.act(random, &pauses)
 						s.settle()
 					}
 					pauses.Wait()
@@ -280,26 +275,21 @@ func TestOutboxKeepsItsOrderWhileShardsDieReturnAndMove(t *testing.T) {
 	}
 }
 
-func TestCallWithAnUnknownKeyLeavesTheSharedLaneWhenRedirected(t *testing.T) {
+func TestCallWithAnUnknownKeyDoesNotOvertakeARedirectedOne(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		stuck := flow{slot: 1}
-		redirected := flow{slot: 2}
-		direct := flow{slot: 3}
+		moved := flow{slot: 1}
 		s := newShardedService(t)
 		s.locked(func() {
-			s.hidesKeys = true
+			s.hideEvery = 1
 			s.isDead["b"] = true
-			s.owners[stuck.slot] = "b"
-			s.owners[redirected.slot] = "c"
+			s.owners[moved.slot] = "b"
 		})
-		for range 10 {
-			s.send(stuck)
-			s.send(redirected)
-			s.send(direct)
-		}
+		s.send(moved)
+		time.Sleep(time.Second)
 
-		time.Sleep(deliveryRetryInterval - time.Millisecond)
-		s.wantExecuted(redirected, direct)
+		s.locked(func() { s.owners[moved.slot] = "a" })
+		s.send(moved)
+		time.Sleep(time.Second)
 		s.stop()
 	})
 }
