@@ -161,6 +161,7 @@ func (c *serviceConn) prepareOneWay(ctx context.Context, call *client.OneWay, r 
 	}
 	call.Routed = true
 	call.Lane = d.slot
+	call.Exclusive = d.slot == slotUnknown
 	g.markCalled()
 	g.client.AwaitFirstSession(ctx, nil)
 	return nil

@@ -45,7 +45,8 @@ type oneWayQueue struct {
 	accepted uint64        // number of the newest call
 	progress chan struct{} // closed when a call finishes; nil without a waiter
 
-	lanes map[int]chan struct{} // OneWay.finished of the newest call in each lane
+	lanes     map[int]chan struct{} // OneWay.finished of the newest call in each lane
+	exclusive chan struct{}         // that of the newest exclusive call, which is older than those
 
 	failed, reported uint64 // failed calls: all of them, and those that Flush has returned
 	lastErr          error  // of the most recent failure
@@ -70,6 +71,8 @@ type OneWay struct {
 	// another Client. Send must then call AwaitTurn, which orders the calls with the same Lane.
 	Routed bool
 	Lane   int
+	// Exclusive is set if a routed call may belong to any lane, because its slot is unknown.
+	Exclusive bool
 
 	previous, finished chan struct{} // closed when the lane's previous call, and this one, finish
 

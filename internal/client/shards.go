@@ -1,6 +1,7 @@
 package client
 
 import (
+	"cmp"
 	"context"
 
 	"github.com/understudy-rpc/understudy/internal/wire"
@@ -35,8 +36,13 @@ func (q *oneWayQueue) joinLane(o *OneWay) {
 	if q.lanes == nil {
 		q.lanes = map[int]chan struct{}{}
 	}
-	o.previous = q.lanes[o.Lane]
+	o.previous = cmp.Or(q.lanes[o.Lane], q.exclusive)
 	o.finished = make(chan struct{})
+	if o.Exclusive { // it becomes the newest call of every lane
+		clear(q.lanes)
+		q.exclusive = o.finished
+		return
+	}
 	q.lanes[o.Lane] = o.finished
 }
 
@@ -46,6 +52,9 @@ func (q *oneWayQueue) leaveLane(o *OneWay) {
 	if q.lanes[o.Lane] == o.finished {
 		delete(q.lanes, o.Lane)
 	}
+	if q.exclusive == o.finished {
+		q.exclusive = nil
+	}
 }
 
 // AwaitTurn blocks until a one-way call may be sent through another Client without overtaking an
@@ -53,7 +62,7 @@ func (q *oneWayQueue) leaveLane(o *OneWay) {
 //
 // Calls of one slot cannot be pipelined, because a group that is about to install the slot could
 // answer the first with Moved and execute the second. A call that was accepted before the service
-// was known to be sharded has no lane, so it excludes all others.
+// was known to be sharded has no lane, so it excludes all others, as an exclusive one does.
 func (cl *Client) AwaitTurn(o *OneWay, waiting func()) {
 	o.markTried()
 	if o.previous != nil {
@@ -65,7 +74,7 @@ func (cl *Client) AwaitTurn(o *OneWay, waiting func()) {
 	q := &cl.oneWay
 	isTurn := func() bool {
 		oldest := q.calls[0]
-		bothHaveLanes := o.Routed && oldest.Routed
+		bothHaveLanes := o.Routed && !o.Exclusive && oldest.Routed
 		return oldest == o || bothHaveLanes
 	}
 	if !isTurn() {
