@@ -29,6 +29,26 @@ func runHeldMessages(r *recorder) {
 	sendAll("new")
 }
 
+// runHeldResults sends held calls whose handlers start a task after each kind of result. Only a
+// result with content holds that task back.
+func runHeldResults(r *recorder) {
+	results := []*op{
+		do("effect.empty", "", 0), pay, do("effect.message", "text", int(codes.NotFound)),
+		do("effect.call", "Read", 0), do("effect.post", "", 0),
+	}
+	sendAll := func(age string) {
+		for _, result := range results {
+			key := fmt.Sprint("a/", age, " ", result.GetName())
+			s := onA(result, do("task.start", key, 0))
+			r.call("Run", s, wire.MessageKey, key, wire.MessageKey, string(wire.HoldTasks))
+		}
+	}
+
+	sendAll("old")
+	r.activate()
+	sendAll("new")
+}
+
 // runUnfinishedAtLoss leaves a stream and a timer open at a checkpoint. Its edit marks them as a
 // forced recovery does.
 func runUnfinishedAtLoss(r *recorder) {

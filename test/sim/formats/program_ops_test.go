@@ -362,6 +362,9 @@ func (h *handler) perform(ctx context.Context, verb string, o *op) {
 		})
 		h.note(result)
 		h.noteError(err)
+	case "empty": // has neither a result nor an error
+		_, err := understudy.SideEffect(ctx, "empty", func(context.Context) ([]byte, error) { return nil, nil })
+		h.noteError(err)
 	case "message": // fails with the code n, and with the key in its message
 		_, err := understudy.SideEffect(ctx, "message", func(context.Context) ([]byte, error) {
 			return []byte("partial"), status.Error(codes.Code(o.GetN()), ownPrefix+string(o.GetKey()))
