@@ -112,8 +112,8 @@ func (c *serviceConn) invokeOneWay(
 	call.Send = func() {
 		err := statusExited(method) // reported only if an interceptor calls runtime.Goexit
 		defer func() {
+			markDispatched() // first, because finishOneWay may wait for earlier calls
 			c.finishOneWay(call, method, err)
-			markDispatched()
 		}()
 		ctx, cancel := context.WithCancel(detached)
 		defer cancel()

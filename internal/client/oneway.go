@@ -46,7 +46,7 @@ type oneWayQueue struct {
 	progress chan struct{} // closed when a call finishes; nil without a waiter
 
 	lanes     map[int]chan struct{} // OneWay.finished of the newest call in each lane
-	exclusive chan struct{}         // that of the newest exclusive call, which is older than those
+	exclusive chan struct{}         // likewise for an exclusive call; the calls in lanes are younger
 
 	failed, reported uint64 // failed calls: all of them, and those that Flush has returned
 	lastErr          error  // of the most recent failure
@@ -168,11 +168,17 @@ func (cl *Client) Enqueue(ctx context.Context, o *OneWay) (started bool, err err
 }
 
 // Finish removes a one-way call that has ended from the queue, and lets later calls proceed. A
-// non-nil err is counted, and reported by Flush.
+// non-nil err is counted, and reported by Flush. It blocks until a routed call has had its turn.
 //
 // It also adjusts the send window, which resembles TCP's: only the first q.window calls of the
 // queue may be in flight.
 func (cl *Client) Finish(o *OneWay, err error) {
+	// The next call waits only for o. If o has failed before its turn, that call would overtake the
+	// earlier ones.
+	if o.Routed {
+		cl.AwaitTurn(o, func() {})
+	}
+
 	cl.mu.Lock()
 	defer cl.mu.Unlock()
 

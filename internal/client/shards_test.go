@@ -23,7 +23,10 @@ func TestRoutedCallsOfASlotTakeTurnsEvenIfTheirLaneIsUnknown(t *testing.T) {
 			for range 100 {
 				slot := random.IntN(slots)
 				number := posted[slot]
-				posted[slot]++
+				failsEarly := random.IntN(10) == 0
+				if !failsEarly {
+					posted[slot]++
+				}
 				latency := time.Duration(random.IntN(10)) * time.Millisecond
 
 				o := &OneWay{Routed: true, Lane: slot}
@@ -33,6 +36,9 @@ func TestRoutedCallsOfASlotTakeTurnsEvenIfTheirLaneIsUnknown(t *testing.T) {
 				}
 				o.Send = func() {
 					defer cl.Finish(o, nil)
+					if failsEarly {
+						return
+					}
 					cl.AwaitTurn(o, func() {})
 					time.Sleep(latency)
 
