@@ -11,7 +11,7 @@ import (
 
 // This file chooses the batches for a sharded service. A round has three steps:
 //
-//  1. Each call that has arrived moves to its lane.
+//  1. Each call that has arrived moves to its lane, once the queue admits it.
 //  2. Each lane that has changed joins the line of the group that will get its head.
 //  3. Each group that is not busy gets a batch of the first heads in its line.
 //
@@ -53,7 +53,7 @@ func (d *delivery) sortArrivals(callee turn.Callee) error {
 			return err
 		}
 		if !d.moveToLane(m, laneOf(m, slot)) {
-			return nil // the end of a batch starts another round
+			return nil
 		}
 	}
 
