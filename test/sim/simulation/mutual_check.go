@@ -136,7 +136,7 @@ func (v *verifier) checkCallerIsNotAwaited() {
 		v.rec.Coverage.add(tookOverForGroup, 1)
 
 		// A journal does not record which sessions belong to calling groups.
-		if two.followsRecovery(f) && two.Plan.Disks != journal.InMemory {
+		if slices.Contains(two.Recovered, f.Epoch) && two.Plan.Disks != journal.InMemory {
 			continue
 		}
 
@@ -146,25 +146,6 @@ func (v *verifier) checkCallerIsNotAwaited() {
 				f.Epoch, f.SessionsAwaited)
 		}
 	}
-}
-
-// followsRecovery reports whether f is the first takeover of a process that has recovered its
-// journal instead of joining.
-func (r *Record) followsRecovery(f replica.Failover) bool {
-	if !slices.Contains(r.Recovered, f.Epoch) {
-		return false
-	}
-
-	var crashed time.Time // the last crash of the new primary
-	for _, d := range r.Disconnects {
-		if at := r.Began.Add(d.at); d.host == f.To && d.peer == "" && at.Before(f.ServingAt) {
-			crashed = at
-		}
-	}
-
-	return !crashed.IsZero() && !slices.ContainsFunc(r.Failovers, func(other replica.Failover) bool {
-		return other.Epoch < f.Epoch && other.To == f.To && other.ServingAt.After(crashed)
-	})
 }
 
 // brokeDeadlock reports whether c is a nested call that the groups have failed because each waited

@@ -120,7 +120,6 @@ func TestChecksOfMutualCallsFindPlantedFaults(t *testing.T) {
 			f := &r.Second.Failovers[0]
 			f.SessionsAwaited++
 			r.Second.Plan.Disks = journal.Sync
-			r.Second.Disconnects = append(slices.Clip(r.Second.Disconnects), disconnect{host: f.To})
 		}},
 		{"no earlier attempt", func(r *Record) { r.Second.Calls[reads[0]].setResult(unknownDeadlock) }},
 		{"no earlier attempt", func(r *Record) { r.Replicas[0].Ledger[firstMove].Move = unknownDeadlock }},

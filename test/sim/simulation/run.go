@@ -48,7 +48,7 @@ type Record struct {
 	Discarded      span          // a restore may have discarded the writes of the calls that overlap it
 	AcceptedLosses []span        // the commands with which an operator has accepted a loss of entries
 	Disconnects    []disconnect
-	Recovered      []uint64        // the epochs whose primary had recovered its journal instead of joining
+	Recovered      []uint64        // the first epoch of each process that had recovered its journal instead of joining
 	LostAttempts   []time.Duration // when an attempt of the other group's calls ended without an answer
 	Ownership      ownership
 	Loss           Loss
@@ -148,6 +148,7 @@ type run struct {
 
 	disconnects   []disconnect
 	recovered     []uint64        // see Record
+	isRestarted   map[string]bool // by host; false for its first process, and after a takeover
 	lostAttempts  []time.Duration // see Record
 	subscriptions []Subscription
 	ownership     ownership
@@ -546,6 +547,7 @@ func (r *run) register(s grpc.ServiceRegistrar) replica.Snapshotter {
 // replicaOptions returns the options for a replica that starts on host now.
 func (r *run) replicaOptions(host string) (opts []replica.Option) {
 	r.processes++
+	r.recordStart(host)
 	opts = append(opts, r.quotaOption(host))
 	r.nested = r.dialCallee()
 	if r.nested != nil {
@@ -683,9 +685,21 @@ func (r *run) failover(f replica.Failover) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.failovers = append(r.failovers, f)
-	if !hasJoined {
+	if !hasJoined && r.isRestarted[f.To] {
 		r.recovered = append(r.recovered, f.Epoch)
 	}
+	r.isRestarted[f.To] = false
+}
+
+// recordStart records that a replica's process starts on host.
+func (r *run) recordStart(host string) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.isRestarted == nil {
+		r.isRestarted = map[string]bool{}
+	}
+	_, hasRunBefore := r.isRestarted[host]
+	r.isRestarted[host] = hasRunBefore
 }
 
 // recordPartition records that a partition separates side from all other hosts, including clients.
