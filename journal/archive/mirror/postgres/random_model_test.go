@@ -60,7 +60,12 @@ type modelRelease struct {
 func bridgeRelease() modelRelease {
 	r := modelRelease{state: "BRIDGE", inner: "bridge"}
 	for number := 1; number <= maxModelNumber; number++ {
-		r.fields = append(r.fields, modelField{number, fmt.Sprint("bridge", number), kindOf(number)})
+		// An int32 may have been an enum, whose values need the bridge's names too.
+		kind := kindOf(number)
+		if kind == "int32" {
+			kind = "enum"
+		}
+		r.fields = append(r.fields, modelField{number, fmt.Sprint("bridge", number), kind})
 	}
 	return r
 }
