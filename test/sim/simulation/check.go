@@ -33,6 +33,7 @@ type verifier struct {
 	index      map[string]int           // 1-based ledger index by request ID
 	dataLossAt map[string]time.Duration // when each client last received DataLoss
 	outputs    []Call                   // stream outputs, represented as replies to calls
+	miscounted map[int]*Call            // by cell, the legacy request that a replay has changed
 }
 
 // Check verifies a run against the library's guarantees and returns the violations. timeout limits
@@ -131,7 +132,7 @@ func (v *verifier) checkLedger() {
 	v.state = []Cells{cells}
 	for k, e := range v.order {
 		var result Result
-		cells, result = cells.Apply(e.Request)
+		cells, result = v.undoMiscount(cells, e).Apply(e.Request)
 		r, known := sent[e.Request.ID]
 		gone := strings.HasPrefix(e.Request.ID, goneID)
 		// A chat handler that was blocked executes all queued messages under one order number.

@@ -214,6 +214,7 @@ func (r *run) promoteReplayed() {
 // checkReinterpreted checks that the ledger has each call that promoteReplayed has marked. It
 // updates the request of those that the new release has miscounted.
 func (v *verifier) checkReinterpreted() {
+	v.miscounted = map[int]*Call{}
 	for i := range v.rec.Calls {
 		c := &v.rec.Calls[i]
 		if !c.Reinterpreted {
@@ -223,8 +224,31 @@ func (v *verifier) checkReinterpreted() {
 			v.failf("data loss: the promoted replica does not have %v", *c)
 		} else if v.order[at].Request.A == c.Request.A+1 {
 			c.Request.A++
+			v.miscounted[c.Request.Cell] = c
 		}
 	}
+}
+
+// undoMiscount returns the cells on which the ledger entry e has run. A replay applies an outcome
+// as it was logged, so a run of the old release overwrites its cell with the value from before the
+// miscount.
+func (v *verifier) undoMiscount(cells Cells, e Entry) Cells {
+	cell := e.Request.Cell
+	legacy := v.miscounted[cell]
+	followsLegacy := legacy != nil && v.index[legacy.Request.ID] > 0
+	if !followsLegacy || !e.isRun() {
+		return cells
+	}
+
+	promotion := slices.IndexFunc(v.rec.Failovers, func(f replica.Failover) bool {
+		return f.ServingAt.After(v.rec.Began.Add(legacy.Ended))
+	})
+	wasReplayed := promotion >= 0 && v.orderNum(e.seen()) < v.rec.Failovers[promotion].FirstOrderNum
+	if wasReplayed {
+		cells[cell]--
+		delete(v.miscounted, cell)
+	}
+	return cells
 }
 
 // promoteCanary upgrades one backup, which the legacy requests then quarantine. It promotes that
