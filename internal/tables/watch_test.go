@@ -123,3 +123,28 @@ func TestWatchIsStaleWhileItsReadsWouldDiffer(t *testing.T) {
 		}
 	}
 }
+
+// A row that moves within an index loses one entry before it gains another. Between the two, the
+// watched entries are as they were at the start.
+func TestRewindRemovesANewRowThatHasMoved(t *testing.T) {
+	t.Parallel()
+	q := Query{Table: "t", Index: &Index{Table: "t", Fields: []string{"number"}}}
+	db, err := indexedDB(new(typepb.Field), q.Index)
+	must(t, err)
+	reader := db.Begin(wire.Protocol, nil)
+	reader.Record()
+	keysOf(reader, q)
+	w := db.Watch(reader.TakeReads(), nil, func(int) {})
+
+	for number := range int32(2) {
+		tx := db.Begin(wire.Protocol, nil)
+		tx.Put("t", "a", &typepb.Field{Number: number})
+		must(t, db.Apply(tx.TakeWrites()))
+	}
+
+	past, _, err := db.Rewind(w.Undo())
+	must(t, err)
+	if keys := keysOf(past.Begin(wire.Protocol, nil), q); len(keys) > 0 {
+		t.Errorf("the rewound index has the rows %q, but the reader has seen none", keys)
+	}
+}
