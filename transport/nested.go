@@ -214,6 +214,13 @@ func (g *groupCall) toOneWay(ctx context.Context, id string) (*pb.OneWayCall, er
 		return nil, statusTokenInOutbox(g.method)
 	}
 
+	// Only a copy of an RPC's incoming metadata has this key. Dropping the key would be no remedy:
+	// the copy may also have a cookie or an API key, which would reach the snapshots, and the
+	// caller's idempotency key, which would make the callee drop a second call.
+	if len(md[":authority"]) > 0 {
+		return nil, statusForwardedMetadata(g.method)
+	}
+
 	md = metadata.Join(md)
 	delete(md, wire.ChainKey) // no handler waits for the call
 	md.Set(wire.MessageKey, id)

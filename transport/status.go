@@ -91,6 +91,12 @@ func statusTokenInOutbox(method string) error {
 			"send the token with the dial option grpc.WithPerRPCCredentials instead", method)
 }
 
+func statusForwardedMetadata(method string) error {
+	return status.Errorf(codes.FailedPrecondition,
+		"understudy: call %s: the outbox would store all the incoming metadata that the handler has copied to this "+
+			"one-way call, which may have secrets; copy only the keys that the callee needs", method)
+}
+
 func statusExited(method string) error {
 	return status.Errorf(codes.Internal, "understudy: an interceptor called runtime.Goexit in %s", method)
 }
