@@ -292,3 +292,47 @@ func TestAdvanceKeepsTheClockOfOrdinaryHandlers(t *testing.T) {
 		}
 	})
 }
+
+// A session should last a day, but its handler gives it 24 minutes by time.Now. A test that waits
+// for two hours must notice that.
+func TestAdvanceSkipsNoTimeOfOrdinaryHandlers(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		u := understudytest.NewUnit(t, func(grpc.ServiceRegistrar) {}, understudytest.Tables(tick.Handle(ignore)),
+			understudytest.OrdinaryHandlers())
+
+		const d = time.Hour + time.Minute
+		began := time.Now()
+		advance(t, u, d)
+		if slept := time.Since(began); slept < d {
+			t.Errorf("time.Now has advanced by %v, want %v", slept, d)
+		}
+	})
+}
+
+func TestSkipFiresTheTimersOfOrdinaryHandlers(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		fired := 0
+		repeat := func(ctx context.Context, key understudy.Path) error {
+			fired++
+			tick.Set(ctx, key, understudy.Now(ctx).Add(month))
+			return nil
+		}
+		u := understudytest.NewUnit(t, func(grpc.ServiceRegistrar) {}, understudytest.Tables(tick.Handle(repeat)),
+			understudytest.OrdinaryHandlers())
+
+		tick.Set(u.Context(), "a", understudy.Now(u.Context()))
+		if err := u.Skip(12*month + time.Hour); err != nil || fired != 13 {
+			t.Errorf("Skip returned %v after %d firings, want nil after 13", err, fired)
+		}
+	})
+}
+
+func ignore(context.Context, understudy.Path) error { return nil }
+
+func TestAdvanceRefusesToSleepForDays(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		u := understudytest.NewUnit(fatalPanics{t}, func(grpc.ServiceRegistrar) {},
+			understudytest.Tables(tick.Handle(ignore)), understudytest.OrdinaryHandlers())
+		wantPanic(t, "call Unit.Skip", func() { _ = u.Advance(49 * time.Hour) })
+	})
+}
