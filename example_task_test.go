@@ -59,6 +59,29 @@ func ExampleTask() {
 	// receipt 7
 }
 
+var alert = understudy.NewTask[*wrapperspb.StringValue, *emptypb.Empty]("alert", 31*24*time.Hour)
+
+// Every call over the budget asks for an alert, but the account gets one a month.
+func ExampleTask_StartOnce() {
+	send := func(context.Context, string, *wrapperspb.StringValue) (*emptypb.Empty, error) { return nil, nil }
+	overspend := func(_ any, ctx context.Context, month *wrapperspb.StringValue) (*wrapperspb.StringValue, error) {
+		if alert.StartOnce(ctx, understudy.Key("ada", month.Value), wrapperspb.String("over budget")) {
+			return wrapperspb.String("alerted"), nil
+		}
+		return wrapperspb.String("alerted before"), nil
+	}
+	call, stop := serveMethods(replica.Tables(alert.Handle(send, nil)), testservice.Unary("Overspend", overspend))
+	defer stop()
+
+	fmt.Println(call("Overspend", "May"))
+	fmt.Println(call("Overspend", "May"))
+	fmt.Println(call("Overspend", "June"))
+	// Output:
+	// alerted
+	// alerted before
+	// alerted
+}
+
 // serveMethods starts one replica of a service whose requests and replies are strings.
 func serveMethods(kind replica.Kind, methods ...testservice.Method) (call func(method, in string) string, stop func()) {
 	desc := testservice.Describe("example.Service", methods...)
