@@ -175,3 +175,27 @@ func TestRandomOperations(t *testing.T) {
 		}
 	})
 }
+
+func TestRequestWithoutItsKeysKeepsItsPermit(t *testing.T) {
+	table := New(Config{Limits: map[string]int{"m": 1}})
+	first := request(table, "m", "a")
+	second := request(table, "m", "b")
+	other := request(table, "other", "a")
+
+	table.FreeKeys(first)
+	checkHolders(t, table, other)
+	if got := table.Blockers(second); !slices.Equal(got, []*Request{first}) {
+		t.Errorf("Blockers() = %v, want the holder of the permit", got)
+	}
+
+	table.AcquireFunc(first, func() {})
+	table.Free(other)
+	checkHolders(t, table, first)
+
+	table.FreeKeys(first)
+	table.Free(first)
+	checkHolders(t, table, second)
+	if n := len(table.s.limits["m"].unlocked); n != 0 {
+		t.Errorf("the limit still has %d requests without keys", n)
+	}
+}
