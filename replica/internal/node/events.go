@@ -29,8 +29,10 @@ func (e electionResult) isHandover() bool { return e.View.FirstOrderNum != 0 }
 // the in-sync set.
 func (e electionResult) event(succeedsSlowPrimary bool) *pb.Event {
 	if e.Former == e.View.Primary {
-		return &pb.Event{Kind: member.EventFailover, From: e.Former.Name,
-			Reason: "an operator re-attached the group; its pending work is held back"}
+		return &pb.Event{Kind: member.EventReattach, Reason: "the group's pending work is held back"}
+	}
+	if !e.isHandover() && e.reason == reasonRestart {
+		return &pb.Event{Kind: member.EventRestart, Reason: e.reason}
 	}
 	if !e.isHandover() {
 		return &pb.Event{Kind: member.EventFailover, From: e.Former.Name, Reason: e.reason}
@@ -64,11 +66,15 @@ func describeSessionWait(t *member.Takeover) string {
 	return fmt.Sprintf("; the takeover waited %v for %d silent clients", waited, t.SessionsTimedOut)
 }
 
+// reasonRestart is the reason for the election of a replica that has found no primary since it
+// loaded its journal.
+const reasonRestart = "the group restarted from its journals"
+
 // describeLoss returns the reason for a failover, given the error that ended replication.
 func (in *incarnation) describeLoss(cause error) string {
 	switch {
 	case in.m.IsRecovering():
-		return "the group restarted from its journals"
+		return reasonRestart
 	case errors.Is(cause, errHeartbeatTimeout):
 		return "the primary's heartbeat timed out"
 	case errors.Is(cause, errPrimaryStranded):

@@ -22,6 +22,8 @@ const (
 	EventCreation  = "creation"
 	EventFailover  = "failover"
 	EventHandover  = "handover"
+	EventRestart   = "restart"
+	EventReattach  = "reattach"
 	EventJoin      = "join"
 	EventEviction  = "eviction"
 	EventDeparture = "departure"
