@@ -35,7 +35,7 @@ func (q *Quarantine) Reason() string { return q.Evidence().Reason() }
 func (q *Quarantine) Clear() { q.Use((*verify.Quarantine).Clear) }
 
 // ErrQuarantined is returned for an operation that a quarantined replica must not perform.
-var ErrQuarantined = errors.New("replica: quarantined after a mismatch")
+var ErrQuarantined = errors.New("replica: the replica is quarantined")
 
 // Quarantined reports whether the replica is barred from becoming primary. It does not take mu.
 func (m *State) Quarantined() bool { return m.Quarantine.Evidence().IsQuarantined() }

@@ -12,7 +12,8 @@ type Standing uint32
 
 // The conditions. A new one keeps a replica from becoming primary unless Obstacles exempts it.
 const (
-	// Quarantined means that the replica's output has differed from the primary's.
+	// Quarantined means that the replica's output has differed from the primary's, or that its
+	// journal has the log of another version.
 	Quarantined Standing = 1 << iota
 	// NeverPrimary means that an operator has excluded the replica from the primary role.
 	NeverPrimary
@@ -31,7 +32,7 @@ const (
 
 // descriptions completes the sentence "The replica is ..." for each condition, in their order.
 var descriptions = []string{
-	"quarantined after a mismatch",
+	"quarantined",
 	"marked never-primary",
 	"recovering with an incomplete log",
 	"passive",
