@@ -80,10 +80,11 @@ func TestDocumentedErasureFindsNamesAndIntegers(t *testing.T) {
 	d := newDatabase(t)
 	d.tables["orders"] = newRowType(t, "account string")
 	d.commit(mirror.Change{Table: "orders", Key: "order", After: []byte{}})
-	for _, account := range []any{"eve", 42, "ada", 420} {
+	for _, account := range []any{"eve", 42, -42, "ada", 420, -420} {
 		d.commit(mirror.Change{Table: "balances", Key: understudy.Key(account, "USD"), After: []byte{}})
 	}
 
 	d.query(strings.ReplaceAll(documentedSQL(t, "guides/mirror.md", "Erase a person"), "exchange", "SERVICE"))
-	d.expect(`SELECT _key FROM SERVICE_history.balances ORDER BY _id`, "ada/USD\n00000000000000000420/USD")
+	d.expect(`SELECT _key FROM SERVICE_history.balances ORDER BY _id`,
+		"ada/USD\n00000000000000000420/USD\n-18446744073709551196/USD")
 }
