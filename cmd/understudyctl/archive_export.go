@@ -186,8 +186,8 @@ func printExportWarnings(w io.Writer, t archive.Timeline, e archive.Exported, is
 		fmt.Fprintln(w, describeGap(t))
 	}
 	if e.Unverified > 0 {
-		fmt.Fprintf(w, "%d entries have no checksum, so a restore or a replay cannot compare their output\n",
-			e.Unverified)
+		fmt.Fprintf(w, "%s no checksum, so a restore or a replay cannot compare the output\n",
+			count(e.Unverified, "entry has", "entries have"))
 	}
 	if len(e.Skipped) > 0 {
 		fmt.Fprintln(w, "a restore or a replay skips the entries that an operator has skipped:",

@@ -177,7 +177,8 @@ func (t timelineReport) rows() [][]string {
 	}
 
 	if t.Unverified > 0 {
-		rows = append(rows, []string{"unverified", fmt.Sprintf("%d entries have no output checksum", t.Unverified)})
+		rows = append(rows, []string{"unverified",
+			count(t.Unverified, "entry has", "entries have") + " no output checksum"})
 	}
 	if t.Gap != "" {
 		rows = append(rows, []string{"gap", t.Gap})

@@ -206,9 +206,9 @@ func (g *group) read(ctx context.Context) (election.State, error) {
 func (g *group) adviseOnAbsence(ctx context.Context) string {
 	// A lost group looks like a new one, so name the remedy that preserves data first.
 	advice := "if the store has lost it, run understudyctl reattach or snapshot restore; " +
-		"if it is new, run understudyctl create " + g.name
+		"if it is new, run understudyctl create " + shellWord(g.name)
 	if g.isDev {
-		advice = "if its replicas lack -dev, run understudyctl create " + g.name
+		advice = "if its replicas lack -dev, run understudyctl create " + shellWord(g.name)
 	}
 
 	var others []string

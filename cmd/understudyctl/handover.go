@@ -121,9 +121,9 @@ func (g *group) verifyTurns(ctx context.Context, name string, turns uint64, prog
 		case st.Quarantine != "":
 			return fmt.Errorf("%s is quarantined: %s", name, oneLine(st.Quarantine))
 		case d != nil:
-			return fmt.Errorf("%s differs from the primary in turn %d, method %s: %s (%d turns compared, "+
-				"%d mismatches); the counters reset when the replica restarts", name, d.OrderNum,
-				oneLine(d.Method), d.Detail, st.Compared, st.Mismatches)
+			return fmt.Errorf("%s differs from the primary in turn %d, method %s: %s (%s compared, %s); "+
+				"the counters reset when the replica restarts", name, d.OrderNum, oneLine(d.Method), d.Detail,
+				count(st.Compared, "turn", "turns"), count(st.Mismatches, "mismatch", "mismatches"))
 		case st.Compared >= turns:
 			return nil
 		}

@@ -3,6 +3,7 @@ package main
 import (
 	"cmp"
 	"fmt"
+	"maps"
 	"slices"
 	"time"
 
@@ -57,27 +58,42 @@ func (s *groupStatus) assess() {
 	s.markRetained()
 	s.countInSync()
 	for i, r := range s.Replicas {
-		problem := r.problem(s.Available)
-		if st := s.newest(); st != nil && st.Role == replica.RolePrimary && r.isAwaited() {
-			problem = describeAwaited(r, st)
-		}
+		problem := s.problemOf(r)
 		s.Replicas[i].Ready = problem == ""
 		if problem != "" {
 			s.addProblem(problem)
-		}
-		if r.Status != nil && r.Status.StoreOutage != "" {
-			s.addProblem(fmt.Sprintf("%s is unsafe to restart: %s", r.Name, r.Status.StoreOutage))
 		}
 		if r.Status != nil && r.Status.Certificate != nil && r.Status.Certificate.Error != "" {
 			s.addProblem(fmt.Sprintf("%s has unusable certificates; replace them before it restarts: %s",
 				r.Name, r.Status.Certificate.Error))
 		}
 	}
+	s.assessStore()
+
 	canTakeOver := func(r replicaStatus) bool {
 		return r.Ready && r.Status.Role == replica.RoleBackup && r.Status.Ineligible == ""
 	}
 	if s.Health != unknown && !s.Development && !slices.ContainsFunc(s.Replicas, canTakeOver) {
 		s.addProblem("no backup is ready to take over")
+	}
+}
+
+// assessStore adds one problem for each reason why replicas cannot use the store. They usually all
+// have the same one.
+func (s *groupStatus) assessStore() {
+	affected := map[string][]string{} // the names of the replicas, by reason
+	for _, r := range s.Replicas {
+		if r.Status != nil && r.Status.StoreOutage != "" {
+			affected[r.Status.StoreOutage] = append(affected[r.Status.StoreOutage], r.Name)
+		}
+	}
+
+	for _, reason := range slices.Sorted(maps.Keys(affected)) {
+		subject := joinWords(affected[reason], "and")
+		if len(affected[reason]) > 1 {
+			subject = "each of " + subject
+		}
+		s.addProblem(fmt.Sprintf("%s is unsafe to restart: %s", subject, reason))
 	}
 }
 
@@ -113,13 +129,13 @@ func (s *groupStatus) assessSlots(shard *replica.ShardStatus) {
 		return
 	}
 	if shard.CededFor > stuckMoveTimeout {
-		s.addProblem(fmt.Sprintf("a move of %d slots has not finished in %v; see understudyctl shards list and, "+
+		s.addProblem(fmt.Sprintf("a move of %s has not finished in %v; see understudyctl shards list and, "+
 			"if no mover is running, complete it with understudyctl shards move",
-			shard.Ceded, shard.CededFor.Round(time.Second)))
+			count(shard.Ceded, "slot", "slots"), shard.CededFor.Round(time.Second)))
 	}
 	if shard.Suspended > 0 {
-		s.addProblem(fmt.Sprintf("%d slots are suspended after a restore or recovery; see understudyctl shards adopt",
-			shard.Suspended))
+		s.addProblem(fmt.Sprintf("%s suspended after a restore or recovery; see understudyctl shards adopt",
+			count(shard.Suspended, "slot is", "slots are")))
 	}
 }
 
@@ -134,7 +150,7 @@ func (s *groupStatus) addProblem(text string) {
 func (s *groupStatus) expect(n int) {
 	s.Expected = max(s.Expected, n)
 	if s.Available < n {
-		s.addProblem(fmt.Sprintf("fewer than %d replicas are in-sync", n))
+		s.addProblem(fmt.Sprintf("fewer than %s in-sync", count(n, "replica is", "replicas are")))
 	}
 }
 
@@ -160,42 +176,76 @@ func (s *groupStatus) addMissing(expected []string) {
 	for _, name := range expected {
 		if !slices.ContainsFunc(s.Replicas, func(r replicaStatus) bool { return r.Name == name }) {
 			s.Replicas = append(s.Replicas, replicaStatus{Name: name,
-				StatusError: name + " is missing: restart it, replace it, or run understudyctl forget"})
+				StatusError: describeMissing(name)})
 		}
 	}
 }
 
+func describeMissing(name string) string {
+	return name + " is missing: restart it, replace it, or run understudyctl forget"
+}
+
+// countInSync sets Available, and raises Expected to the size of the in-sync set.
 func (s *groupStatus) countInSync() {
+	// While the store refuses writes, the record keeps a replica that has died. If no replica
+	// answers, however, the fault is more likely this command's way to them.
+	hasAnswer := s.newest() != nil
 	members := 0
 	for _, r := range s.Replicas {
-		if !r.InSync {
-			continue
+		if r.InSync {
+			members++
 		}
-		members++
-		if !r.Gone && !r.Retained {
+		if r.isRequired() && (r.Status != nil || !hasAnswer) {
 			s.Available++
 		}
 	}
 	s.Expected = max(s.Expected, members)
 }
 
-// isAwaited reports whether the replica is silent, although the group still counts on it.
-func (r replicaStatus) isAwaited() bool { return r.Status == nil && r.InSync && !r.Gone && !r.Retained }
+// isRequired reports whether the group counts on the replica, whether or not it has answered.
+func (r replicaStatus) isRequired() bool { return r.InSync && !r.Gone && !r.Retained }
 
-// problem returns why the replica is not ready, or "". available is the number of in-sync replicas.
-func (r replicaStatus) problem(available int) string {
+// countRequired returns the number of replicas that count toward MinInSync.
+func (s *groupStatus) countRequired() (n int) {
+	for _, r := range s.Replicas {
+		if r.isRequired() {
+			n++
+		}
+	}
+	return n
+}
+
+// problemOf returns why a replica is not ready, or "".
+func (s *groupStatus) problemOf(r replicaStatus) string {
 	switch st := r.Status; {
 	case r.Retained:
 		return r.Name + " is retained for MinInSync: reconnect it, restart it with its directory, or add a replica"
 	case st == nil:
-		return r.StatusError
+		return s.describeSilent(r)
 	case st.NotReadyReason != "":
 		return r.Name + " is not ready: " + st.NotReadyReason
 	case !r.InSync || r.Gone:
 		return r.Name + " is not ready: it is not in-sync"
-	case st.Role == replica.RolePrimary && available < st.MinInSync:
+	case st.Role == replica.RolePrimary && s.countRequired() < st.MinInSync:
 		// Replica.Ready ignores MinInSync, so that an orchestrator starts the other replicas.
 		return fmt.Sprintf("%s is not ready: it refuses writes until %d replicas are in-sync", r.Name, st.MinInSync)
 	}
 	return ""
+}
+
+// describeSilent returns the problem of a replica that has not answered.
+func (s *groupStatus) describeSilent(r replicaStatus) string {
+	newest := s.newest()
+	switch {
+	case newest == nil || r.PeerAddr == "": // the error has all that is known
+		return r.StatusError
+	case r.isRequired() && newest.Role == replica.RolePrimary:
+		return describeAwaited(r, newest)
+	case !r.InSync && slices.Contains(newest.Expected, r.Name):
+		// The group has evicted it. Its registration lasts some seconds longer, which changes
+		// nothing for the operator.
+		return describeMissing(r.Name)
+	}
+	return fmt.Sprintf("%s does not respond; check that it runs, and the way to its peer port (%s)",
+		r.Name, r.StatusError)
 }

@@ -32,23 +32,27 @@ func TestHealth(t *testing.T) {
 			`healthy.*migration m is waiting for b`},
 		{[]st{{Migrations: []replica.MigrationStatus{{Name: "m", Started: true, Rows: 7, Blocked: "row x"}}}, {}},
 			`healthy.*migration m is failing: row x.*migration m has converted 7 rows`},
-		{[]st{{Timers: replica.TimerStatus{Pending: 9, Retrying: 2}}, {}}, `healthy.*2 of 9 pending timers are being`},
+		{[]st{{Timers: replica.TimerStatus{Pending: 9, Retrying: 2}}, {}}, `healthy.*2 timers are being retried`},
 		{[]st{{Timers: replica.TimerStatus{Pending: 9, Retrying: 2, Failing: 1}}, {}},
 			`healthy.*timers have been failing for minutes \(1 now\)`},
 		{[]st{{Tasks: []replica.TaskStatus{{Name: "mail", Running: 2, Waiting: 7, Lag: time.Hour}}}, {}},
 			`healthy.*task mail: 2 running, 7 waiting, 0 being retried, up to 1h0m0s late`},
 		{[]st{{Timers: replica.TimerStatus{Retrying: 2, Failing: 1}, Tasks: []replica.TaskStatus{{Retrying: 2}}}, {}},
-			`healthy.*2 being retried\ntask  is failing; run .* dead-letters list \S* --pending\n$`},
+			`healthy.*2 being retried\ntask  is failing, and retries by itself; [^\n]* list \S* --pending;[^\n]*\n$`},
 		{[]st{{Tasks: []replica.TaskStatus{{Name: "mail", Retrying: 1, NextRetryAt: time.Unix(1, 0)}}}, {}},
-			`only a former primary had the text.*next attempt at .*dead-letters retry \S* --pending --table mail`},
+			`next at 19.*only a former primary had the text.*dead-letters retry \S* --pending --table mail`},
+		{[]st{{Tasks: []replica.TaskStatus{{Name: "a;b", Retrying: 1, NextRetryAt: time.Now(), HasErrorText: true}}}},
+			`retries by itself, next at 2.* list \S* --pending; to retry it now, run .* --table "a;b"`},
+		{[]st{{StoreOutage: "full"}, {StoreOutage: "full"}}, `\n\neach of a and b is unsafe to restart: full\n$`},
+		{[]st{{}, {NotReadyReason: "it is starting", Quarantine: "another version"}}, `b is quarantined: another`},
 		{[]st{{State: replica.StateStatus{TaskKeyPercent: 80}}, {}}, `healthy.*a caller uses 80 % of its space`},
 		{[]st{{Timers: replica.TimerStatus{Retrying: 3, Failing: 1}, Tasks: []replica.TaskStatus{{Retrying: 2}}}, {}},
 			`healthy.*timers or tasks have been failing .* --pending, and search the log`},
 		{[]st{{Tasks: []replica.TaskStatus{{Name: "mail", Dead: 1, LastError: "5\n03", LastErrorKey: "a.~b/c"}}}, {}},
 			`healthy.*task mail last failed for key "a/b / c": 5 03`},
-		{[]st{{Timers: replica.TimerStatus{Dead: 1}}, {}}, `healthy.*1 timers and 0 one-way calls have failed`},
+		{[]st{{Timers: replica.TimerStatus{Dead: 1}}, {}}, `healthy.*1 timer and 0 one-way calls have failed`},
 		{[]st{{State: replica.StateStatus{Enforced: true, Bytes: 9, Quota: 9}}, {}}, `healthy.*has reached its quota`},
-		{[]st{{Outbox: replica.OutboxStatus{Dead: 1}}, {}}, `healthy.*0 timers and 1 one-way calls have failed`},
+		{[]st{{Outbox: replica.OutboxStatus{Dead: 1}}, {}}, `healthy.*0 timers and 1 one-way call have failed`},
 		{[]st{{}, {Certificate: &replica.CertificateStatus{Error: "not yet valid"}}},
 			`degraded.*b has unusable certificates.*not yet valid`},
 		{[]st{{MinInSync: 2}}, `degraded.*a +primary +yes +no .*refuses writes until 2`},
@@ -71,6 +75,28 @@ func TestHealth(t *testing.T) {
 		s.table(&out)
 		if !regexp.MustCompile(`(?s)` + tt.want).MatchString(out.String()) {
 			t.Errorf("output does not match %q:\n%s", tt.want, &out)
+		}
+	}
+}
+
+func TestSilentReplicaHasANoticeAndIsNotCounted(t *testing.T) {
+	for want, silent := range map[string]replicaStatus{
+		`^c does not respond; if it has failed, calls may wait`: {Name: "c", InSync: true},
+		`^c is missing: restart it`:                             {Name: "c"},
+		`^joiner does not respond; check that it runs`:          {Name: "joiner"},
+	} {
+		silent.PeerAddr = "host:1"
+		silent.StatusError = "cause"
+		primary := &replica.Status{Role: replica.RolePrimary, MinInSync: 2, Expected: []string{"a", "c"}}
+		s := groupStatus{Primary: "a", HasPrimary: true, Development: true,
+			Replicas: []replicaStatus{{Name: "a", InSync: true, Status: primary}, silent}}
+		s.assess()
+
+		if last := s.Problems[len(s.Problems)-1]; !regexp.MustCompile(want).MatchString(last) || s.Available != 1 {
+			t.Errorf("got %d available replicas and %q, want 1 and %s", s.Available, s.Problems, want)
+		}
+		if s.Replicas[0].Ready != silent.InSync {
+			t.Errorf("the primary must refuse writes only without a second member, but got %q", s.Problems)
 		}
 	}
 }

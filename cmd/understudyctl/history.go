@@ -51,6 +51,8 @@ func (h history) table(w *strings.Builder) {
 		took := "-"
 		if e.From != "" {
 			name = e.From + " -> " + name
+		}
+		if e.From != "" || e.Duration > 0 {
 			took = e.Duration.Round(100 * time.Microsecond).String()
 		}
 		rows = append(rows, []string{clockTime(e.At), fmt.Sprint(e.Epoch), string(e.Kind), name, took, e.Reason})

@@ -2,8 +2,6 @@ package main
 
 import (
 	"context"
-	"regexp"
-	"strings"
 
 	"github.com/understudy-rpc/understudy/internal/keytext"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -13,25 +11,9 @@ const keyHelp = `
 Pass a key as the status and the log show it: 'BTC/USD / #7' has a name and an integer. A key without
 " / " and without quotes is a stored path, such as 'mail/#7'.`
 
-var plainWord = regexp.MustCompile(`^[\w.,:@%+=/-]+$`)
-
 // keyWord returns a stored key as one word of a shell, for a column of a table. Without the quotes,
 // a script that splits the line at spaces would pass only the first name, and select all its rows.
-func keyWord(key string) string {
-	shown := keytext.Show(key)
-	if plainWord.MatchString(shown) {
-		return shown
-	}
-	return quoteForShell(shown)
-}
-
-// quoteForShell returns printable text in quotes that a POSIX shell removes.
-func quoteForShell(text string) string {
-	if !strings.ContainsAny(text, "\"$\\`!") {
-		return `"` + text + `"`
-	}
-	return "'" + strings.ReplaceAll(text, "'", `'\''`) + "'"
-}
+func keyWord(key string) string { return shellWord(keytext.Show(key)) }
 
 // asRowKey returns the key of an event if the table has events there, and otherwise key itself.
 func asRowKey(ctx context.Context, s source, table, key string) (string, error) {

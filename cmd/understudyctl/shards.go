@@ -70,7 +70,8 @@ func (flags *globalFlags) withMover(
 }
 
 func describeMove(m mover.Move) string {
-	return oneLine(fmt.Sprintf("%d slots (%s) from %s to %s", len(m.Slots), formatBytes(m.Bytes), m.From, m.To))
+	slots := count(len(m.Slots), "slot", "slots")
+	return oneLine(fmt.Sprintf("%s (%s) from %s to %s", slots, formatBytes(m.Bytes), m.From, m.To))
 }
 
 func formatBytes(n uint64) string {
@@ -155,7 +156,7 @@ func describeInit(w io.Writer, l *mover.Layout, first election.ShardMap) {
 		counts[i]++
 	}
 	for i, name := range first.Groups {
-		fmt.Fprintf(w, "%s: %d slots\n", name, counts[i])
+		fmt.Fprintf(w, "%s: %s\n", name, count(counts[i], "slot", "slots"))
 	}
 	var multiKey, keyless []string
 	for _, g := range l.Groups {
@@ -288,8 +289,9 @@ func (r *shardsRun) drain(ctx context.Context, groups []string) error {
 	}
 	for _, name := range groups {
 		if info := l.Group(name).Info; info.GetKeylessTimers()+info.GetOutboxCalls() > 0 {
-			err = errors.Join(err, fmt.Errorf("%w: stopping %s would lose %d timers without keys and %d one-way calls",
-				errDegraded, name, info.GetKeylessTimers(), info.GetOutboxCalls()))
+			err = errors.Join(err, fmt.Errorf("%w: stopping %s would lose %s without keys and %s", errDegraded, name,
+				count(info.GetKeylessTimers(), "timer", "timers"),
+				count(info.GetOutboxCalls(), "one-way call", "one-way calls")))
 		}
 	}
 	return err
@@ -359,8 +361,8 @@ drained and stopped with --drained. If such a group does own slots, they get two
 				if err != nil {
 					return err
 				}
-				fmt.Fprintf(r.out, "%s will adopt %d slots, %d of them without data, and delete %d outdated ones\n",
-					args[1], len(a.Adopt), a.Empty, len(a.Drop))
+				fmt.Fprintf(r.out, "%s will adopt %s, %d of them without data, and delete %s\n", args[1],
+					count(len(a.Adopt), "slot", "slots"), a.Empty, count(len(a.Drop), "outdated one", "outdated ones"))
 				if len(a.Unsent) > 0 {
 					fmt.Fprintf(r.out, "the unsent one-way calls of %s %s\n", strings.Join(a.Unsent, ", "), fate)
 				}

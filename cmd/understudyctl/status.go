@@ -4,12 +4,15 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
 	"sync"
 
 	"github.com/spf13/cobra"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/protostruct"
@@ -89,7 +92,7 @@ type groupStatus struct {
 	Reserved       bool                 // the group is a placeholder for snapshot restore or replace-group
 	Health         health
 	Problems       []string // why Health is not healthy
-	Available      int      // in-sync replicas that are not known to have failed
+	Available      int      // in-sync replicas that have answered; if none has, those not known to have failed
 	Expected       int
 	Events         []replica.Event // oldest first
 
@@ -149,12 +152,12 @@ func (g *group) queryReplicas(ctx context.Context, view election.State) *groupSt
 	var wg sync.WaitGroup
 	for i, r := range replicas {
 		wg.Go(func() {
-			status, err := g.statusOf(ctx, r)
+			st, err := g.statusOf(ctx, r)
 			if err != nil {
 				s.Replicas[i].StatusError = err.Error()
 				return
 			}
-			s.Replicas[i].Status = status
+			s.Replicas[i].Status = st
 		})
 	}
 	wg.Wait()
@@ -251,7 +254,22 @@ func (g *group) statusOf(ctx context.Context, r election.Replica) (*replica.Stat
 func (g *group) requestStatus(ctx context.Context, r election.Replica) (resp *pb.StatusResponse, err error) {
 	err = g.callAdmin(r, func(c pb.AdminClient) (err error) {
 		resp, err = c.Status(ctx, &pb.StatusRequest{Group: g.name})
-		return err
+		return withPlainCause(err)
 	})
 	return resp, err
+}
+
+// failedDial matches gRPC's message about a failed dial, and captures the dialer's own error.
+var failedDial = regexp.MustCompile(`Error while dialing: (?:dial tcp \S+: )?(?:connect: )?(.*)"$`)
+
+// withPlainCause removes gRPC's internals from the errors that a frozen or stopped process causes.
+func withPlainCause(err error) error {
+	s := status.Convert(err)
+	if s.Code() == codes.DeadlineExceeded {
+		return status.Error(s.Code(), "no answer within --timeout")
+	}
+	if match := failedDial.FindStringSubmatch(s.Message()); match != nil {
+		return status.Error(s.Code(), match[1])
+	}
+	return err
 }

@@ -102,7 +102,7 @@ func (s *groupStatus) upgradeAdvice() string {
 		clients = "the clients need no upgrade, so"
 	}
 	return fmt.Sprintf("all replicas support a newer protocol; %s run understudyctl finalize-upgrade %s",
-		clients, s.Group)
+		clients, shellWord(s.Group))
 }
 
 // serviceNotices describes the service's work that stays undone. Each cause has an alert, and its
@@ -125,8 +125,9 @@ func (s *groupStatus) serviceNotices() (n notices) {
 		n.add(severityWarning, "%s", s.describeFailing(st))
 	}
 	if st.Timers.Dead > 0 || st.Outbox.Dead > 0 {
-		n.add(severityWarning, "%d timers and %d one-way calls have failed; run understudyctl dead-letters list %s",
-			st.Timers.Dead, st.Outbox.Dead, s.Group)
+		n.add(severityWarning, "%s and %s have failed; run understudyctl dead-letters list %s",
+			count(st.Timers.Dead, "timer", "timers"), count(st.Outbox.Dead, "one-way call", "one-way calls"),
+			shellWord(s.Group))
 	}
 	for _, m := range st.Migrations {
 		if m.Started && m.Blocked != "" {
@@ -144,7 +145,7 @@ func (s *groupStatus) workNotices(r replicaStatus) (n notices) {
 		switch {
 		case m.Done || r.Name != s.Primary:
 		case m.Started:
-			n.add(severityNote, "migration %s has converted %d rows", m.Name, m.Rows)
+			n.add(severityNote, "migration %s has converted %s", m.Name, count(m.Rows, "row", "rows"))
 		case m.Blocked != "":
 			n.add(severityNote, "migration %s is %s", m.Name, m.Blocked)
 		}
@@ -153,8 +154,8 @@ func (s *groupStatus) workNotices(r replicaStatus) (n notices) {
 		n = append(n, s.taskNotices(t)...)
 	}
 	if retrying := retryingTimers(st); retrying > 0 {
-		n.add(severityWarning, "%d of %d pending timers are being retried; %s",
-			retrying, st.Timers.Pending, searchLogAdvice(st))
+		n.add(severityWarning, "%s being retried, of %d pending; %s",
+			count(retrying, "timer is", "timers are"), st.Timers.Pending, searchLogAdvice(st))
 	}
 	if st.Timers.Lag > time.Minute {
 		n.add(severityWarning, "timers fire up to %v late; look for blocked keys and slow handlers",
@@ -177,16 +178,27 @@ func (s *groupStatus) taskNotices(t replica.TaskStatus) (n notices) {
 		n.add(severityFigure, "task %s last failed for %s: %s", t.Name, describeKey(t.LastErrorKey), t.LastError)
 	}
 
-	switch {
-	case t.Retrying == 0:
-	case t.HasErrorText || t.NextRetryAt.IsZero():
-		n.add(severityWarning, "task %s is failing; %s", t.Name, s.listPendingAdvice())
-	default:
-		n.add(severityWarning, "task %[1]s is failing, and only a former primary had the text of its error; wait for "+
-			"the next attempt at %[2]s, or run understudyctl dead-letters retry %[3]s --pending --table %[1]s",
-			t.Name, clockTime(t.NextRetryAt), s.Group)
+	if t.Retrying > 0 {
+		n.add(severityWarning, "%s", s.describeFailingTask(t))
 	}
 	return n
+}
+
+// describeFailingTask says when a task is retried. The delay grows to two hours, for which its
+// last error stays although the operator may have repaired the cause.
+func (s *groupStatus) describeFailingTask(t replica.TaskStatus) string {
+	retry := "retries by itself"
+	if !t.NextRetryAt.IsZero() {
+		retry += ", next at " + clockTime(t.NextRetryAt)
+	}
+
+	details := "for its errors, " + s.listPendingAdvice()
+	if !t.HasErrorText && !t.NextRetryAt.IsZero() {
+		details = "only a former primary had the text of its error"
+	}
+	return fmt.Sprintf("task %s is failing, and %s; %s; to retry it now, run "+
+		"understudyctl dead-letters retry %s --pending --table %s",
+		t.Name, retry, details, shellWord(s.Group), shellWord(t.Name))
 }
 
 // replicaNotices describes a replica that has responded.
@@ -209,11 +221,12 @@ func (s *groupStatus) replicaNotices(r replicaStatus) (n notices) {
 			r.Name, p.Elapsed.Round(time.Second), describeRestart(p))
 	}
 	if t := st.Transfer; t != nil {
-		n.add(severityNote, "%s is joining: %s, %.1f MiB of state received, %d entries to replay",
-			r.Name, t.Phase, float64(t.CheckpointBytes)/(1<<20), t.Backlog)
+		n.add(severityNote, "%s is joining: %s, %.1f MiB of state received, %s to replay",
+			r.Name, t.Phase, float64(t.CheckpointBytes)/(1<<20), count(t.Backlog, "entry", "entries"))
 	}
 	if l := st.LiveReads; l.Open > 0 {
-		n.add(figureSeverity, "%s serves %d live reads, of which %d wait for a processor", r.Name, l.Open, l.Queued)
+		n.add(figureSeverity, "%s serves %s, of which %s for a processor",
+			r.Name, count(l.Open, "live read", "live reads"), count(l.Queued, "waits", "wait"))
 	}
 	for _, b := range st.Backups {
 		if b.DelaysCalls {
@@ -228,12 +241,15 @@ func (s *groupStatus) replicaNotices(r replicaStatus) (n notices) {
 		n.add(severityWarning, "%s has a peer certificate that expires at %s; renew it",
 			r.Name, c.NotAfter.Format(time.RFC3339))
 	}
+	if st.Quarantine != "" && !strings.Contains(st.NotReadyReason, st.Quarantine) { // another reason hides it
+		n.add(severityWarning, "%s is quarantined: %s", r.Name, st.Quarantine)
+	}
 	if st.Ineligible != "" {
 		n.add(severityNote, "%s is %s", r.Name, st.Ineligible)
 	}
 	for _, k := range st.BlockedKeys {
-		n.add(figureSeverity, "%s: %s holds %s; %d calls have waited up to %v",
-			r.Name, k.Holder, describeKey(k.Key), k.Waiters, k.Waited.Round(time.Millisecond))
+		n.add(figureSeverity, "%s: %s holds %s; %s waited up to %v", r.Name, k.Holder, describeKey(k.Key),
+			count(k.Waiters, "call has", "calls have"), k.Waited.Round(time.Millisecond))
 	}
 	if p := st.LastWarning; !p.At.IsZero() {
 		n.add(severityNote, "last warning of %s at %s: %s", r.Name, clockTime(p.At), p.Text)
@@ -254,7 +270,7 @@ func searchLogAdvice(st *replica.Status) string {
 }
 
 func (s *groupStatus) listPendingAdvice() string {
-	return fmt.Sprintf("run understudyctl dead-letters list %s --pending", s.Group)
+	return fmt.Sprintf("run understudyctl dead-letters list %s --pending", shellWord(s.Group))
 }
 
 // describeFailing names the places that have the errors of the timers and tasks that keep failing.
@@ -287,5 +303,5 @@ func describeRestart(p *replica.RestartStatus) string {
 		return fmt.Sprintf("restoring its checkpoint, %.1f of %.1f MiB", float64(p.RestoredBytes)/(1<<20),
 			float64(p.CheckpointBytes)/(1<<20))
 	}
-	return fmt.Sprintf("%s, %d of %d entries replayed", p.Phase, p.Replayed, p.Entries)
+	return fmt.Sprintf("%s, %d of %s replayed", p.Phase, p.Replayed, count(p.Entries, "entry", "entries"))
 }

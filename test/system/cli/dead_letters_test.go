@@ -67,7 +67,7 @@ func TestPendingTaskCommands(t *testing.T) {
 	env.start("a")
 	waitForOutput(t, `^no pending tasks\n`, "dead-letters", "list", "test", "--pending")
 	env.invoke("/test.Hooks/Notify", 1)
-	waitForOutput(t, `task notify: 0 running, 0 waiting, 1 being retried\n.*is failing; run .*dead-letters list test`,
+	waitForOutput(t, `task notify: 0 running, 0 waiting, 1 being retried\n.*is failing, .*dead-letters list test`,
 		"status", "test")
 
 	const row = `test +understudy.timer.notify +alice +Unavailable .* error "the receiver is down", .*order shipped`

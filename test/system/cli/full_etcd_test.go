@@ -51,9 +51,7 @@ func TestStatusReportsAFullEtcd(t *testing.T) {
 	await(time.Minute, exitOK, "")
 	before := setAlarm(pb.AlarmRequest_ACTIVATE)
 	await(90*time.Second, exitDegraded, "etcdctl alarm disarm")
-	for _, name := range []string{"a", "b", "c"} {
-		await(30*time.Second, exitDegraded, name+" is unsafe to restart")
-	}
+	await(30*time.Second, exitDegraded, "each of a, b and c is unsafe to restart")
 	setAlarm(pb.AlarmRequest_DEACTIVATE)
 	await(time.Minute, exitOK, "")
 

@@ -33,7 +33,7 @@ func TestProcedures(t *testing.T) {
 	c.want(0, `bank.s1 +healthy`, "status bank")
 	c.want(0, `2048 slots`, "status bank.s1")
 	c.want(0, "", "shards move bank bank.s1 --key alice --key bob")
-	c.want(0, "would move 1 slots .* from bank.s1 to bank.s2", "shards move bank bank.s2 --key alice --dry-run")
+	c.want(0, "would move 1 slot .* from bank.s1 to bank.s2", "shards move bank bank.s2 --key alice --dry-run")
 	c.want(0, `key "alice" is in slot \d+ of bank.s1`, "shards list bank --key alice")
 	c.want(1, "not a group of this service", "shards balance bank other")
 	conn := c.Dial("bank")
@@ -50,9 +50,9 @@ func TestProcedures(t *testing.T) {
 
 	t.Log("a mover has crashed after the source has ceded the slot")
 	c.cede("bank.s1", "bob", "bank.s2")
-	c.want(4, "moving 1 slots .* from bank.s1 to bank.s2", "shards list bank")
+	c.want(4, "moving 1 slot .* from bank.s1 to bank.s2", "shards list bank")
 	c.want(1, "must be available", "shards save bank "+backup+"2")
-	c.want(0, "moved 1 slots", "shards move bank")
+	c.want(0, "moved 1 slot", "shards move bank")
 	wantRow(methodPut, "bob", "newer", "")
 
 	t.Log("a group is restored from a snapshot that precedes the move")
