@@ -1,5 +1,6 @@
-// Package principal has the default principal of package server. Package replica recognizes it,
-// because it names a client process, which may call on behalf of many users.
+// Package principal has the default principal of package server and of a unit test. It names a
+// client process, which may call on behalf of many users. Package replica therefore recognizes it,
+// and does not take it for the author's choice.
 package principal
 
 import (

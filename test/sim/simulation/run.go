@@ -564,7 +564,7 @@ func (r *run) replicaOptions(host string) (opts []replica.Option) {
 		opts = append(opts, replica.WithKey(fullMethod(oneWay), keysField))
 	}
 	if r.plan.Stock {
-		opts = append(opts, replica.WithStockClients(), replica.WithPrincipal(principalOf))
+		opts = append(opts, replica.WithStockClients(), replica.WithPrincipal(r.plan.principalOf))
 		if r.plan.Greedy {
 			opts = append(opts, replica.WithMemoryLimit(greedyMemory))
 		}
