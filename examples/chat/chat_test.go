@@ -34,7 +34,8 @@ func withCluster(t *testing.T, f func(*testing.T, cluster)) {
 	synctest.Test(t, func(t *testing.T) {
 		f(t, cluster{understudytest.New(t, 3, func(s grpc.ServiceRegistrar) {
 			chatpb.RegisterChatServer(s, Service{})
-		}, understudytest.Tables(Lines), understudytest.ReplicaOptions(MethodOptions...)), t})
+		}, understudytest.Tables(Lines), understudytest.ReplicaOptions(MethodOptions...),
+			understudytest.OrdinaryHandlers()), t})
 	})
 }
 

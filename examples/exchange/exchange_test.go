@@ -18,6 +18,7 @@ import (
 
 	"github.com/understudy-rpc/understudy"
 	pb "github.com/understudy-rpc/understudy/examples/exchange/exchangepb"
+	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/understudytest"
 )
 
@@ -30,6 +31,7 @@ const (
 )
 
 var release = understudytest.Release{Version: "1", Tables: Tables,
+	Options: []replica.Option{replica.WithOrdinaryHandlers()},
 	Register: func(r grpc.ServiceRegistrar) {
 		pb.RegisterExchangeServer(r, Service{})
 	}}
@@ -213,7 +215,7 @@ func TestLedgerKeepsTradesThatHaveLeftTheTopic(t *testing.T) {
 		}
 
 		key := understudy.Key(symbol, made.Number)
-		m.wantCode(u.Advance(ledgerTTL-time.Minute), codes.OK)
+		m.wantCode(u.Skip(ledgerTTL-time.Minute), codes.OK)
 		if kept, _ := ledger.Get(u.Context(), key); !proto.Equal(kept, made) {
 			t.Errorf("the ledger has {%v}, want {%v}", kept, made)
 		}

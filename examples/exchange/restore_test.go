@@ -13,7 +13,7 @@ import (
 func TestOrderIDsDoNotRepeatAfterARestore(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := understudytest.New(t, 1, func(s grpc.ServiceRegistrar) { pb.RegisterExchangeServer(s, Service{}) },
-			understudytest.Tables(Tables...))
+			understudytest.Tables(Tables...), understudytest.OrdinaryHandlers())
 		place := func(host string) uint64 {
 			client := pb.NewExchangeClient(c.Dial(host))
 			order := buy(1, 100)

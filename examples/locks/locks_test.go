@@ -14,6 +14,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	pb "github.com/understudy-rpc/understudy/examples/locks/lockspb"
+	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/understudytest"
 )
 
@@ -21,7 +22,8 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 const name = "jobs/nightly"
 
-var release = understudytest.Release{Version: "1", Tables: Tables, Options: MethodOptions,
+var release = understudytest.Release{Version: "1", Tables: Tables,
+	Options: append(MethodOptions, replica.WithOrdinaryHandlers()),
 	Register: func(r grpc.ServiceRegistrar) {
 		pb.RegisterLocksServer(r, Service{})
 	}}

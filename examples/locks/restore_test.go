@@ -15,7 +15,8 @@ import (
 func TestTokensDoNotRepeatAfterARestore(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := understudytest.New(t, 1, func(s grpc.ServiceRegistrar) { pb.RegisterLocksServer(s, Service{}) },
-			understudytest.Tables(Tables...), understudytest.ReplicaOptions(MethodOptions...))
+			understudytest.Tables(Tables...), understudytest.ReplicaOptions(MethodOptions...),
+			understudytest.OrdinaryHandlers())
 		acquire := func(owner string) uint64 {
 			lock, err := pb.NewLocksClient(c.Dial(owner)).Acquire(t.Context(),
 				&pb.AcquireRequest{Name: "payroll", Owner: owner, Lease: durationpb.New(time.Hour)})

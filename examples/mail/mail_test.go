@@ -28,7 +28,7 @@ func start(t *testing.T) *understudytest.Cluster {
 		understudytest.ReplicaOptions(MethodOptions...),
 		understudytest.ReplicaOptions(replica.WithStockClients(), replica.WithPrincipal(replica.Anonymous)),
 		understudytest.ServerOptions(grpc.ChainUnaryInterceptor(UseRequestID)),
-		understudytest.ReplicaOptions(replica.WithoutContextValues()))
+		understudytest.OrdinaryHandlers())
 }
 
 // dial connects a stock client to a backup.

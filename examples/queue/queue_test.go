@@ -110,7 +110,8 @@ func TestListPagesThroughOneOwnersJobs(t *testing.T) {
 }
 
 func newRelease(version string, s pb.QueueServer, tables []understudy.Declaration) understudytest.Release {
-	return understudytest.Release{Version: version, Tables: tables, Options: MethodOptions,
+	return understudytest.Release{Version: version, Tables: tables,
+		Options: append(MethodOptions, replica.WithOrdinaryHandlers()),
 		Register: func(r grpc.ServiceRegistrar) {
 			pb.RegisterQueueServer(r, s)
 		}}

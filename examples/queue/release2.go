@@ -18,16 +18,16 @@ var (
 		Jobs.Migrate(limitAttempts, limit)}
 )
 
-// Service2 is the second release. It behaves like the first until every replica runs it, which
-// starts the migration.
+// Service2 is the second release. It limits new jobs at once, because release 1 ignores the limit.
+// The migration limits the older ones, once every replica runs this release.
 type Service2 struct{ Service }
 
 func (s Service2) Enqueue(ctx context.Context, req *pb.EnqueueRequest) (*pb.Job, error) {
 	j, err := s.Service.Enqueue(ctx, req)
-	if err == nil && limitAttempts.Started(ctx) {
-		err = limit(ctx, understudy.Key(j.Queue, j.Id), j)
+	if err != nil {
+		return nil, err
 	}
-	return j, err
+	return j, limit(ctx, understudy.Key(j.Queue, j.Id), j)
 }
 
 // limit gives a job maxAttempts further leases, unless it has a limit already.

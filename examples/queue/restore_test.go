@@ -13,7 +13,8 @@ import (
 func TestJobIDsDoNotRepeatAfterARestore(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := understudytest.New(t, 1, func(s grpc.ServiceRegistrar) { pb.RegisterQueueServer(s, Service{}) },
-			understudytest.Tables(Release1...), understudytest.ReplicaOptions(MethodOptions...))
+			understudytest.Tables(Release1...), understudytest.ReplicaOptions(MethodOptions...),
+			understudytest.OrdinaryHandlers())
 		enqueue := func(host string) uint64 {
 			job, err := pb.NewQueueClient(c.Dial(host)).Enqueue(t.Context(), &pb.EnqueueRequest{Queue: "q"})
 			if err != nil {

@@ -60,7 +60,8 @@ func serve() {
 	}
 
 	register := func(s grpc.ServiceRegistrar) { pb.RegisterExchangeServer(s, fillableService{}) }
-	server.Main("exchange", replica.Tables(tables...), register,
+	server.Main("exchange", replica.Tables(tables...), register, server.WithOrdinaryHandlers(),
+		server.WithReplicaOptions(replica.WithPrincipal(replica.Anonymous)),
 		server.WithReplicaOptions(replica.WithVersion(release), replica.WithCompatibleVersions("1", migratingRelease)),
 		server.WithArchive(s3.Open), server.WithMirror(postgres.Open))
 }

@@ -157,7 +157,7 @@ func (s Suite) runReplica(args []string) int {
 	r := new(demo.Replica)
 	r.State = func() any { return service.State(r.ReadContext()) }
 	serve := func(ctx context.Context, onFailover func(replica.Failover)) error {
-		return server.Run(ctx, cfg, replica.Tables(service.Tables...), service.Register,
+		return server.Run(ctx, cfg, replica.Tables(service.Tables...), service.Register, server.WithOrdinaryHandlers(),
 			server.WithReplicaOptions(service.Options...),
 			server.WithReplicaOptions(append(p.Options(), replica.WithFailoverHook(onFailover))...),
 			server.WithStartHook(func(started *replica.Replica, _ *grpc.Server) { r.SetReplica(started) }))
