@@ -68,7 +68,7 @@ func (c Config) Serve(s Service) (err error) {
 	}
 
 	opts := []replica.Option{replica.WithName(c.name), replica.WithPeerListener(peers, nil, nil),
-		replica.WithLogger(slog.New(slog.NewTextHandler(c.errOut, nil)))}
+		replica.WithLogger(slog.New(slog.NewTextHandler(c.errOut, nil))), replica.WithDeterministic()}
 	if c.journal != "" {
 		j, openErr := disk.Open(c.journal, disk.Sync)
 		if openErr != nil {
@@ -97,7 +97,8 @@ func (c Config) ServeMain(s Service) {
 	os.Args = []string{os.Args[0], "-name", c.name, "-etcd", c.etcd, "-tls", c.tls, "-journal", c.journal,
 		"-listen", c.listen, "-peers", c.peers, "-monitoring", "off"}
 	onStart := func(r *replica.Replica, _ *grpc.Server) { go c.serveCommands(s, r, func() { os.Exit(0) }) }
-	server.Main(c.group, s.Kind, s.Register, server.WithReplicaOptions(s.Options...), server.WithStartHook(onStart))
+	server.Main(c.group, s.Kind, s.Register, server.WithReplicaOptions(replica.WithDeterministic()),
+		server.WithReplicaOptions(s.Options...), server.WithStartHook(onStart))
 }
 
 // serveCommands answers the parent until stdin is closed, and then calls stop.

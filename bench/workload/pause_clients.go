@@ -29,7 +29,7 @@ func runLogReplica(args []string, out, _ io.Writer) error {
 	os.Args = append([]string{os.Args[0]}, args...)
 	agent := new(stock.Agent)
 	server.Main("log", stock.Tables(), stock.Register, server.WithServerOptions(agent.ServerOptions()...),
-		server.WithReplicaOptions(replica.WithoutContextValues()),
+		server.WithReplicaOptions(replica.WithDeterministic(), replica.WithoutContextValues()),
 		server.WithStartHook(func(r *replica.Replica, _ *grpc.Server) { agent.Start(r, out) }))
 	return nil
 }

@@ -84,7 +84,7 @@ func (e *archiveEnv) start(opts ...replica.Option) (stop func()) {
 	r, err := replica.New(t.Context(), "etcd://"+e.etcd+"/depot", replica.Tables(items), append([]replica.Option{
 		replica.WithName("r"), replica.WithJournal(j), replica.WithVersion("v1"), replica.WithInsecurePeers(),
 		replica.WithKey("/test.Depot/Add", "name..."), replica.WithIncomingMetadata("cookie"),
-		replica.WithLogger(slog.New(slog.DiscardHandler)),
+		replica.WithLogger(slog.New(slog.DiscardHandler)), replica.WithDeterministic(),
 	}, opts...)...)
 	must(t, err)
 	s := grpc.NewServer(interceptor.ServerOptions(r)...)

@@ -23,7 +23,7 @@ import (
 func serveWithoutEtcd(t *testing.T, opts ...replica.Option) string {
 	t.Helper()
 	r, err := replica.New(t.Context(), "shop", replica.Tables(items), append(opts,
-		replica.WithStore(memory.NewStore()), replica.WithName("r"),
+		replica.WithStore(memory.NewStore()), replica.WithName("r"), replica.WithDeterministic(),
 		replica.WithLogger(slog.New(slog.DiscardHandler)))...)
 	must(t, err)
 	s := grpc.NewServer(interceptor.ServerOptions(r)...)

@@ -78,7 +78,7 @@ func serveRandomKeys(t *testing.T, etcd string) {
 	}
 	remind := func(context.Context, understudy.Path) error { return nil }
 	r, err := replica.New(t.Context(), "etcd://"+etcd+"/shop",
-		replica.Tables(items, trades, reminder.Handle(remind), notify.Handle(hang, nil)),
+		replica.Tables(items, trades, reminder.Handle(remind), notify.Handle(hang, nil)), replica.WithDeterministic(),
 		replica.WithName("r"), replica.WithDevelopment(), replica.WithLogger(slog.New(slog.DiscardHandler)))
 	must(t, err)
 	s := grpc.NewServer(interceptor.ServerOptions(r)...)

@@ -101,7 +101,8 @@ func startShop(t *testing.T, etcd string, opts ...replica.Option) {
 }
 
 func serveShop(t *testing.T, etcd string, kind replica.Kind, opts []replica.Option, server ...grpc.ServerOption) {
-	r, err := replica.New(t.Context(), "etcd://"+etcd+"/shop", kind, append(opts, replica.WithoutContextValues(),
+	r, err := replica.New(t.Context(), "etcd://"+etcd+"/shop", kind, append(opts,
+		replica.WithDeterministic(), replica.WithoutContextValues(),
 		replica.WithName("r"), replica.WithDevelopment(), replica.WithLogger(slog.New(slog.DiscardHandler)))...)
 	must(t, err)
 	s := grpc.NewServer(append(interceptor.ServerOptions(r), server...)...)

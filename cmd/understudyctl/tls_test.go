@@ -66,7 +66,8 @@ func TestCallNeedsOnlyAClientCertificateAndFailsAtOnceWithout(t *testing.T) {
 	peers, peerDir := selfSigned(t)
 	clients, clientDir := selfSigned(t)
 	r, err := replica.New(t.Context(), "etcd://"+etcd+"/shop", replica.Tables(items), replica.WithName("r"),
-		withPeerTLS(t, credentials.NewTLS(peers)), replica.WithLogger(slog.New(slog.DiscardHandler)))
+		replica.WithDeterministic(), withPeerTLS(t, credentials.NewTLS(peers)),
+		replica.WithLogger(slog.New(slog.DiscardHandler)))
 	must(t, err)
 	s := grpc.NewServer(append(interceptor.ServerOptions(r), grpc.Creds(credentials.NewTLS(clients)))...)
 	desc := grpc_testing.TestService_ServiceDesc

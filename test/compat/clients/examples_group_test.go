@@ -263,6 +263,7 @@ func runLogReplica(args []string) error {
 		replica.WithName(*name), replica.WithJournal(j), replica.WithHealthServer(readiness),
 		replica.WithPeerListener(peers, creds, creds), replica.WithPeerDialer(netfault.Via(*router)),
 		replica.WithStockClients(), replica.WithPrincipal(replica.Anonymous), replica.WithoutContextValues(),
+		replica.WithDeterministic(),
 	}
 	serverOptions := []grpc.ServerOption{grpc.Creds(creds)}
 	if auth := tokenAuth(*token); auth != "" {

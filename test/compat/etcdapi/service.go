@@ -25,6 +25,7 @@ var Tables = []understudy.Declaration{
 // Options declares what etcd's .proto files do not. No method has a key option, because all writes
 // share one sequence of revisions.
 var Options = []replica.Option{
+	replica.WithDeterministic(),
 	replica.WithOrdered(pb.Lease_LeaseKeepAlive_FullMethodName),
 	replica.WithReadOnly(pb.Watch_Watch_FullMethodName),
 	replica.WithReadOnly(pb.KV_Range_FullMethodName, pb.KV_RangeStream_FullMethodName,

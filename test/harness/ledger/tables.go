@@ -74,7 +74,7 @@ func (svc *Service) UseTables() (replica.Kind, []replica.Option) {
 		replica.WithKey(method, "oneofs"), replica.WithKey(lengthMethod, "oneofs"),
 		replica.WithKey(chatMethod, keyHeader),
 		replica.WithKey(transferMethod, "oneofs"), replica.WithKey(primaryMethod, "oneofs"),
-		replica.WithPrimaryOnly(primaryMethod),
+		replica.WithPrimaryOnly(primaryMethod), replica.WithDeterministic(),
 	}
 }
 

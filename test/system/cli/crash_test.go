@@ -75,6 +75,7 @@ func serveBank(etcd, dir string) {
 	must(err)
 	r, err := replica.New(context.Background(), "etcd://"+etcd+"/bank", replica.Tables(payout.Handle(pay, nil)),
 		replica.WithName(filepath.Base(dir)), replica.WithJournal(j), replica.WithMinInSync(2),
+		replica.WithDeterministic(),
 		replica.WithPeerListener(listen(), insecure.NewCredentials(), insecure.NewCredentials()))
 	must(err)
 	s := grpc.NewServer(interceptor.ServerOptions(r)...)

@@ -129,7 +129,7 @@ func (env *testEnv) start(name string, opts ...replica.Option) (stop func()) {
 		kind = replica.Tables(notify.Handle(failNotification, nil))
 	}
 	r, err := replica.New(env.t.Context(), "etcd://"+env.etcd.Addr+"/test"+env.query, kind,
-		append(opts, replica.WithName(name), replica.WithEtcd(env.tls, "", ""),
+		append(opts, replica.WithName(name), replica.WithEtcd(env.tls, "", ""), replica.WithDeterministic(),
 			replica.WithPeerListener(peers, creds, creds))...)
 	if err != nil {
 		env.t.Fatal(err)

@@ -106,7 +106,7 @@ func (env *testEnv) startMail(service string, m *mail, opts ...replica.Option) (
 	creds := credentials.NewTLS(env.tls)
 	r, err := replica.New(t.Context(), "etcd://"+env.etcd.Addr+"/"+service+env.query, replica.Tables(),
 		append(opts, replica.WithName("a"), replica.WithEtcd(env.tls, "", ""), replica.WithCallees(m.callees...),
-			replica.WithPeerListener(peers, creds, creds))...)
+			replica.WithPeerListener(peers, creds, creds), replica.WithDeterministic())...)
 	if err := errors.Join(clientsErr, peersErr, err); err != nil {
 		t.Fatal(err)
 	}
@@ -189,7 +189,7 @@ func TestCalleesThatDifferOnlyInTheirPrefixAreRefused(t *testing.T) {
 	}
 
 	_, err := replica.New(t.Context(), "etcd://"+env.etcd.Addr+"/test", replica.Tables(),
-		replica.WithCallees(callees...))
+		replica.WithDeterministic(), replica.WithCallees(callees...))
 	if err == nil || !strings.Contains(err.Error(), `two called groups are named "ledger"`) {
 		t.Errorf("New has returned %v", err)
 	}

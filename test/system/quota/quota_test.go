@@ -89,7 +89,8 @@ func runReplica(name string) error {
 		return err
 	}
 	opts := []replica.Option{replica.WithName(name), replica.WithPeerListener(peers, nil, nil),
-		replica.WithKey(put, "name..."), replica.WithKey(remove, "name..."), replica.WithMinInSync(2)}
+		replica.WithKey(put, "name..."), replica.WithKey(remove, "name..."), replica.WithMinInSync(2),
+		replica.WithDeterministic()}
 	if dir := os.Getenv("REPLICA_JOURNAL"); dir != "" {
 		j, err := disk.Open(dir, disk.Sync)
 		if err != nil {

@@ -135,7 +135,8 @@ func runReplica(args []string) {
 	kind := replica.Tables(rows)
 	methods := listsMethods
 	opts := []replica.Option{replica.WithName(*name), replica.WithVersion(strconv.Itoa(*release)),
-		replica.WithPeerListener(listen(), nil, nil), replica.WithKey(methodFill, "oneofs...")}
+		replica.WithPeerListener(listen(), nil, nil), replica.WithKey(methodFill, "oneofs..."),
+		replica.WithDeterministic()}
 	for _, method := range []string{methodAppend, methodPut, methodGet} {
 		opts = append(opts, replica.WithKey(method, "name..."))
 	}

@@ -53,7 +53,9 @@ func (s *Server) contextRemedy(m *executor.Method) string {
 	case m.IsStreaming():
 		return "replica.WithOrdinaryHandlers does not cover an ordered stream, so move its writes to a unary method"
 	case m.PrimaryOnly:
-		return "use replica.WithOrdinaryHandlers instead of declaring it primary-only"
+		// The group compares this option, so it refuses a rolling upgrade that removes it.
+		return "let replica.WithOrdinaryHandlers cover it instead of declaring it primary-only (in an existing " +
+			"group, stop all replicas gracefully for that change, or roll out a new method in its place)"
 	case s.app.Ordinary.IsEnabled:
 		return "let replica.WithOrdinaryHandlers cover it instead of naming it in replica.WithDeterministic"
 	default:

@@ -203,6 +203,7 @@ func serve(ctx context.Context, self *grpc.ClientConn) error {
 	if err != nil {
 		return err
 	}
+	opts = append(opts, replica.WithDeterministic())
 	r, err := replica.New(ctx, "etcd://"+*etcd+"/"+*service, replica.Tables(declared...), opts...)
 	if err != nil {
 		return err

@@ -93,7 +93,7 @@ func serve(ctx context.Context, group, name string) error {
 	ignore := func(context.Context, understudy.Path) error { return nil }
 	r, err := replica.New(ctx, "etcd://"+group, replica.Tables(table, items, expiry.Handle(ignore)),
 		replica.WithName(name), replica.WithVersion("1.4"), replica.WithPrincipal(principal),
-		replica.WithDevelopment(), replica.WithLevel(understudy.Stable),
+		replica.WithDevelopment(), replica.WithLevel(understudy.Stable), replica.WithDeterministic(),
 		replica.WithKey("/shop.Orders/Place", "value"), replica.WithKey("/shop.Orders/Charge", "value"))
 	if err != nil {
 		return err

@@ -15,5 +15,5 @@ func newestOptions() []replica.Option {
 	if *isOrdinary {
 		return []replica.Option{replica.WithOrdinaryHandlers()}
 	}
-	return nil
+	return []replica.Option{replica.WithDeterministic()}
 }
