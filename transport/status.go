@@ -40,8 +40,25 @@ func statusRejected(reason error) error {
 	if e := new(client.Error); errors.As(reason, &e) {
 		reason = status.Error(codeOf[e.Kind], e.Error())
 	}
-	return status.Errorf(status.Code(reason), "understudy: every replica rejects this client; nothing was sent (%v)",
-		status.Convert(reason).Message())
+	return statusRejectedBy("every replica", reason)
+}
+
+// statusRejectedBy is for a client whose own streams, such as its session, the servers reject.
+func statusRejectedBy(servers string, reason error) error {
+	s := status.Convert(reason)
+	remedy := ""
+	if isDenial(reason) { // the server's text says only that a token is missing, although the call has one
+		remedy = "; the session needs credentials too, and lacks the metadata and the options of calls, " +
+			"so pass a token with the dial option grpc.WithPerRPCCredentials"
+	}
+	return status.Errorf(s.Code(), "understudy: %s rejects this client; nothing was sent (%v)%s",
+		servers, s.Message(), remedy)
+}
+
+// isDenial reports whether err is a failure of authentication or authorization.
+func isDenial(err error) bool {
+	code := status.Code(err)
+	return code == codes.Unauthenticated || code == codes.PermissionDenied
 }
 
 func statusSessionUnsupported(err error) error {

@@ -194,7 +194,8 @@ func errRequestChanged(method string, isNested bool) error {
 
 func errNoHeader(method string, headerErr error) error {
 	return errorf(ProtocolViolation,
-		"understudy: received a reply to %s without a valid header (%v); check that the server is a replica",
+		"understudy: received a reply to %s without a valid header (%v); if its service is not replicated, "+
+			"name it in transport.WithUnreplicated, and otherwise check that the server is a replica",
 		method, headerErr)
 }
 
