@@ -43,7 +43,7 @@ func ExampleWithArchive() {
 	started := make(chan *replica.Replica, 1)
 	stopped := make(chan error)
 	go func() {
-		stopped <- server.Run(ctx, c, replica.Tables(totals), register, server.WithArchive(archive.OpenDir),
+		stopped <- runCounter(ctx, c, register, server.WithArchive(archive.OpenDir),
 			server.WithStartHook(func(r *replica.Replica, _ *grpc.Server) { started <- r }))
 	}()
 
@@ -131,7 +131,7 @@ func TestInvalidArchiveSettingsAreRefused(t *testing.T) {
 		c.ArchiveRetention = time.Hour
 		change(&c)
 
-		text := fmt.Sprint(server.Run(t.Context(), c, replica.Tables(totals), register, opts...))
+		text := fmt.Sprint(runCounter(t.Context(), c, register, opts...))
 		isExplained := strings.Contains(text, "invalid configuration") && strings.Contains(text, remedy)
 		if !isExplained || strings.Contains(text, key.String()) {
 			t.Errorf("Run = %s, want %q and no private key", text, remedy)

@@ -23,14 +23,14 @@ import (
 //
 //	ledger := server.NewCallee("ledger")
 //	b := bank{ledger: pb.NewLedgerClient(ledger)}
-//	server.Main("bank", kind, b.register, server.WithCallees(ledger))
+//	server.Main("bank", kind, b.register, server.WithOrdinaryHandlers(), server.WithCallees(ledger))
 //
-// [Main] and [Run] connect it once they know their settings, with the replica's own store and
-// certificate. The called service sees every replica of "bank" as the principal "DNS:bank". A
+// [New], [Main] and [Run] connect it once they know their settings, with the replica's own store
+// and certificate. The called service sees every replica of "bank" as the principal "DNS:bank". A
 // mirror and an export read the results of calls from the log, so they connect to nothing.
 //
 // A call must have a handler's context, or it fails with FailedPrecondition. A Callee is safe for
-// concurrent use, but serves only one Run at a time. See docs/guides/other-groups.md.
+// concurrent use, but serves only one [Node] at a time. See docs/guides/other-groups.md.
 //
 // Dial a service with another store or CA yourself, with a certificate that has the same principal
 // on all replicas, and pass the connection to replica.WithCallees:
@@ -58,13 +58,13 @@ import (
 type Callee struct {
 	service string
 	options []client.Option
-	conn    atomic.Pointer[grpc.ClientConn] // nil unless Main or Run is using the Callee
+	conn    atomic.Pointer[grpc.ClientConn] // nil unless a Node is using the Callee
 }
 
 // NewCallee declares a service, which may be sharded, and may be the program's own. It reads no
-// settings and sends nothing. [Main] and [Run] report an invalid name.
+// settings and sends nothing. [New] reports an invalid name.
 //
-// If service is the name that Main receives, the flag -service changes both.
+// If service is the name that Main or ParseFlags receives, the flag -service changes both.
 func NewCallee(service string, opts ...client.Option) *Callee {
 	return &Callee{service: service, options: slices.Clone(opts)}
 }
@@ -159,7 +159,7 @@ func (c Config) connectCallee(callee *Callee, o *options, dial dialFunc) (*grpc.
 	// If two replicas shared the connection, the first to stop would close it under the other.
 	if !callee.conn.CompareAndSwap(nil, conn) {
 		_ = conn.Close() // it has sent nothing
-		return nil, fmt.Errorf("another Run is using the callee %q; call NewCallee for each", service)
+		return nil, fmt.Errorf("another Run or Node is using the callee %q; call NewCallee for each", service)
 	}
 	return conn, nil
 }

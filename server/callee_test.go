@@ -85,7 +85,7 @@ func TestCalleeFollowsTheSettingsAndTheMode(t *testing.T) {
 	_, err = add(t.Context(), counter, 1)
 	wantMentions(t, fmt.Sprint(err), "pass the handler's context")
 
-	err = server.Run(t.Context(), c, replica.Tables(totals), register, withArchive, server.WithCallees(counter))
+	err = runCounter(t.Context(), c, register, withArchive, server.WithCallees(counter))
 	wantMentions(t, fmt.Sprint(err), "another Run")
 }
 
@@ -97,7 +97,7 @@ func TestMisusedCalleeNamesTheRemedy(t *testing.T) {
 	d := newDeployment(t)
 	c := d.config("a")
 	run := func(callees ...*server.Callee) string {
-		return fmt.Sprint(server.Run(t.Context(), c, replica.Tables(totals), register, server.WithCallees(callees...)))
+		return fmt.Sprint(runCounter(t.Context(), c, register, server.WithCallees(callees...)))
 	}
 	wantMentions(t, run(nil, server.NewCallee("a/b")), "invalid configuration", "NewCallee", `"a/b"`)
 
@@ -115,7 +115,7 @@ func TestCalleeThatCanNeverWorkIsRefused(t *testing.T) {
 	run := func(callee *server.Callee) error {
 		ctx, cancel := context.WithCancel(t.Context())
 		defer cancel()
-		return server.Run(ctx, c, replica.Tables(totals), register, server.WithCallees(callee),
+		return runCounter(ctx, c, register, server.WithCallees(callee),
 			server.WithStartHook(func(*replica.Replica, *grpc.Server) { cancel() }))
 	}
 	wantAccepted := func(callee *server.Callee) {

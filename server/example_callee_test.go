@@ -44,6 +44,9 @@ func ExampleNewCallee() {
 	shared := client.Config{Dev: true, Store: memory.NewStore()}
 	run := func(service string, register func(grpc.ServiceRegistrar), opts ...server.Option) {
 		c := server.Config{Config: shared, Service: service}
+
+		// Only a deterministic handler can make a writing call to another service.
+		opts = append(opts, server.WithReplicaOptions(replica.WithDeterministic()))
 		if err := server.Run(ctx, c, replica.Tables(totals), register, opts...); err != nil {
 			log.Fatal(err)
 		}

@@ -68,11 +68,10 @@ func declareExport(flags *flag.FlagSet) *exportCommand {
 	return x
 }
 
-// run has the signature of Run.
+// run writes the file.
 func (x *exportCommand) run(
-	ctx context.Context, c Config, kind replica.Kind, register func(grpc.ServiceRegistrar), opts ...Option,
+	ctx context.Context, c Config, kind replica.Kind, register func(grpc.ServiceRegistrar), o options,
 ) error {
-	o := newOptions(opts)
 	disconnect, err := c.connectCallees(&o, dialOffline)
 	defer disconnect()
 	o.problems.AddIf(err != nil, "%w", err)

@@ -129,6 +129,17 @@ func TestHolderExitsAfterAGracefulStop(t *testing.T) {
 	}
 }
 
+func TestOwnMainHasAHolder(t *testing.T) {
+	t.Parallel()
+	cmd := ownMain(t, "-insecure", "-in-memory", "-etcd", "127.0.0.1:1", "-listen", "127.0.0.1:0",
+		"-peers", "127.0.0.1:0", "-monitoring", "off")
+	check(t, cmd.Start())
+	t.Cleanup(func() { _ = cmd.Wait() }) // the test's context kills it
+
+	_, err := process.AwaitHolder(t.Context(), cmd.Process.Pid)
+	check(t, err)
+}
+
 func TestHolderExitsAfterAFailedStart(t *testing.T) {
 	t.Parallel()
 

@@ -36,8 +36,8 @@ func mainOpeningFiles() {
 		}
 		return next(ctx, req)
 	}
-	server.Main("counter", replica.Tables(totals), register, server.WithReplicaOptions(replica.WithoutContextValues()),
-		server.WithServerOptions(grpc.ChainUnaryInterceptor(openFiles)))
+	server.Main("counter", replica.Tables(totals), register, server.WithOrdinaryHandlers(),
+		server.WithoutSessionAuth(), server.WithServerOptions(grpc.ChainUnaryInterceptor(openFiles)))
 }
 
 // leakConnections connects to addr until the server closes a new connection, and returns the number

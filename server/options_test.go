@@ -53,7 +53,7 @@ func TestReplicaKeepsTheEtcdCredentialsOfAnOption(t *testing.T) {
 	stopped := make(chan error, 1)
 	withTLS := server.WithReplicaOptions(replica.WithEtcd(new(tls.Config), "", ""))
 	go func() {
-		stopped <- server.Run(ctx, c, replica.Tables(totals), register, withTLS)
+		stopped <- runCounter(ctx, c, register, withTLS)
 		_ = etcd.Close() // in case Run has failed before it connected
 	}()
 

@@ -43,6 +43,11 @@ func TestMain(m *testing.M) {
 		ExampleMain()
 		return
 	}
+	if os.Getenv(runOwnMain) != "" {
+		flag.CommandLine = flag.NewFlagSet("counter", flag.ExitOnError)
+		ExampleParseFlags()
+		return
+	}
 	if os.Getenv(runOpeningFiles) != "" {
 		mainOpeningFiles()
 		return
@@ -82,6 +87,16 @@ func get(addr, path string, code int, want string) error {
 	return nil
 }
 
+var deterministic = server.WithReplicaOptions(replica.WithDeterministic())
+
+// runCounter calls Run with the counter's table. Its handlers are deterministic, unless opts make
+// them ordinary.
+func runCounter(
+	ctx context.Context, c server.Config, register func(grpc.ServiceRegistrar), opts ...server.Option,
+) error {
+	return server.Run(ctx, c, replica.Tables(totals), register, append([]server.Option{deterministic}, opts...)...)
+}
+
 // A deployment runs replicas with a production configuration in this process.
 type deployment struct {
 	t        *testing.T
@@ -107,7 +122,7 @@ func (d *deployment) create(group string) {
 func (d *deployment) start(c server.Config, opts ...server.Option) (stop func()) {
 	ctx, cancel := context.WithCancel(context.Background())
 	stopped := make(chan error)
-	go func() { stopped <- server.Run(ctx, c, replica.Tables(totals), d.register, opts...) }()
+	go func() { stopped <- runCounter(ctx, c, d.register, opts...) }()
 	stop = sync.OnceFunc(func() {
 		cancel()
 		if err := <-stopped; err != nil {
@@ -328,7 +343,7 @@ func TestUnsafeConfigurationsAreRefused(t *testing.T) {
 	} {
 		c := server.Config{Service: "counter"}
 		check(t, c.Parse(new(flag.FlagSet), strings.Fields(args)))
-		err := server.Run(t.Context(), c, replica.Tables(totals), register)
+		err := runCounter(t.Context(), c, register)
 		text := fmt.Sprint(err)
 		if !strings.Contains(text, "invalid configuration") || !strings.Contains(text, remedy) {
 			t.Errorf("%s: Run = %v, want a refusal with %q", args, err, remedy)

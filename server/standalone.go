@@ -1,7 +1,6 @@
 package server
 
 import (
-	"context"
 	"fmt"
 	"maps"
 	"os"
@@ -33,15 +32,16 @@ Go clients need: UNDERSTUDY_DEV=true UNDERSTUDY_SEEDS=%[2]s
 // isStandalone reports whether the replica is its own store; see Config.
 func (c Config) isStandalone() bool { return c.Dev && !settings.Common(c.Config).HasStore() }
 
-// runStandalone is like run, with a store in memory. It prints the banner once the replica serves.
-func (c Config) runStandalone(
-	ctx context.Context, kind replica.Kind, register func(grpc.ServiceRegistrar), o options,
-) error {
+// makeStandalone gives the replica a store in memory, and makes it print the banner once it serves.
+func (n *Node) makeStandalone() {
+	c := &n.config
+	o := &n.options
+
 	// No command could reach the store to assign slots, so a shard would refuse every call.
 	o.problems.AddIf(c.Shard != "",
 		"-shard needs a store that other processes can reach; remove it, or run understudyctl dev and set -etcd")
 
-	outside := c
+	outside := *c
 	store := memory.NewStore()
 	c.Store = store
 	c.Seeds = "" // they are only for Dial
@@ -57,14 +57,14 @@ func (c Config) runStandalone(
 	// The program's options are written for production. With them the replica may wait for backups
 	// or for understudyctl create, and neither can reach this store.
 	o.replica = append(o.replica, replica.WithMinInSync(1))
-	_ = store.Open(c.Service, election.Config{}).AllowCreate(ctx) // run reports an invalid name
+	_ = store.Open(c.Service, election.Config{}).AllowCreate(n.closing) // openReplica reports an invalid name
 
 	var printing sync.WaitGroup
-	defer printing.Wait()
+	n.onRelease(printing.Wait)
 	o.hooks = append(o.hooks, func(r *replica.Replica, s *grpc.Server) {
 		call := suggestCall(slices.Sorted(maps.Keys(s.GetServiceInfo())))
 		printing.Go(func() {
-			if r.Ready(ctx) != nil { // run returns the cause
+			if r.Ready(n.closing) != nil { // Serve returns the cause
 				return
 			}
 			if self, ok := store.State(c.Service).Replica(c.Name); ok {
@@ -72,7 +72,6 @@ func (c Config) runStandalone(
 			}
 		})
 	})
-	return c.run(ctx, kind, register, o)
 }
 
 // suggestCall returns the method and the request for understudyctl call. It selects the first unary
@@ -104,7 +103,7 @@ func suggestCall(services []string) string {
 }
 
 func isLibraryService(name string) bool {
-	return strings.HasPrefix(name, "grpc.health.") || strings.HasPrefix(name, "grpc.reflection.") ||
+	return strings.HasPrefix(name, "grpc.health.") || isReflectionService(name) ||
 		strings.HasPrefix(name, "understudy.v1.")
 }
 

@@ -96,7 +96,7 @@ func TestOneStartReportsEveryProblem(t *testing.T) {
 func TestMalformedAddressesAndArchiveOptionsAreReportedInTheFirstStart(t *testing.T) {
 	t.Parallel()
 	c := server.Config{Service: "counter", Listen: "127.0.0.1:99999", Peers: "7382", Archive: t.TempDir()}
-	err := server.Run(context.Background(), c, replica.Tables(totals), register,
+	err := runCounter(context.Background(), c, register,
 		server.WithArchive(archive.OpenDir, archive.WithBuffer(0)))
 	wantMentions(t, fmt.Sprint(err), "set -journal", `-listen is "127.0.0.1:99999"`, `-peers is "7382"`, "WithBuffer")
 }

@@ -43,7 +43,8 @@ func main() {
 	case "plain":
 	case "auth":
 		opts = append(opts, server.WithServerOptions(grpc.ChainUnaryInterceptor(authenticate)),
-			server.WithReplicaOptions(replica.WithoutContextValues()))
+			server.WithReplicaOptions(replica.WithoutContextValues()),
+			server.WithoutSessionAuth()) // the benchmark measures only the interceptor
 	case "keyed":
 		tables = append(tables, tasks)
 		register = registerWithTasks

@@ -1,0 +1,26 @@
+package frontend
+
+import "errors"
+
+var errNoSessionAuth = errors.New("replica: the server has interceptors, but session streams bypass them, and " +
+	"clients need no certificate; add server.WithUser(authenticate, user) or replica.WithSessionAuth, or confirm " +
+	"with server.WithoutSessionAuth() that anyone may open a session")
+
+// CheckSessionAuth returns an error if the user's interceptors may be all that authenticates
+// clients. A caller whom they reject could then still open sessions: for example, it could occupy
+// the replicas' memory, and withhold requests from the backups to delay other clients. It must
+// be called after Check.
+func (s *Server) CheckSessionAuth() error {
+	if s.config.Authenticate != nil {
+		return nil
+	}
+
+	// A chain is nil if the server lacks even the library's interceptor, which fails every call, or
+	// if the prober has logged a warning.
+	hasUnary := s.unaryChain != nil && !s.onlyInterceptor.Load()
+	hasStream := s.streamChain != nil && !s.onlyStreamInterceptor.Load()
+	if hasUnary || hasStream {
+		return errNoSessionAuth
+	}
+	return nil
+}

@@ -1,0 +1,156 @@
+package server
+
+import (
+	"context"
+	"io"
+	"os"
+
+	"google.golang.org/grpc"
+
+	"github.com/understudy-rpc/understudy/election"
+	"github.com/understudy-rpc/understudy/journal/archive"
+	"github.com/understudy-rpc/understudy/journal/archive/mirror"
+	"github.com/understudy-rpc/understudy/replica"
+	"github.com/understudy-rpc/understudy/server/internal/settings"
+)
+
+// An Option configures [New], [Main] and [Run].
+type Option func(*hiddenOptions)
+
+// hiddenOptions keeps the fields of options, which lead to many generic types, out of the signature
+// of Main, for the reason given at the type buffer of package tables. An interface with methods
+// would name those types again.
+type hiddenOptions struct {
+	options any // an *options
+}
+
+func newOption(set func(*options)) Option {
+	return func(h *hiddenOptions) { set(h.options.(*options)) }
+}
+
+type options struct {
+	replica    []replica.Option
+	grpc       []grpc.ServerOption
+	hooks      []func(*replica.Replica, *grpc.Server)
+	kubernetes settings.Connector
+	callees    []*Callee
+	dial       dialFunc // connects the callees of a standalone replica; otherwise nil
+
+	allowsOpenSessions bool // see WithoutSessionAuth
+	tunesProcess       bool // see WithProcessTuning
+
+	openArchive func(location string) (archive.Store, error)
+	archive     []archive.Option
+	openSink    func(location, service, shard string) (mirror.Sink, error)
+
+	mainService string            // the name that ParseFlags has received, which -service may replace
+	banner      io.Writer         // receives the banner of a standalone replica
+	problems    settings.Problems // found before New, which reports them with its own
+}
+
+func (c Config) newOptions(opts []Option) options {
+	o := options{banner: os.Stderr}
+	if line := c.commandLine; line != nil {
+		o.mainService = line.service
+		o.banner = os.Stdout
+		o.problems.AddIf(line.err != nil, "%w", line.err)
+	}
+
+	for _, opt := range opts {
+		opt(&hiddenOptions{options: &o})
+	}
+	return o
+}
+
+// WithReplicaOptions adds options of package replica, such as keys and the service's version. They
+// may replace two defaults: the peer roles, and the principal function, which returns the
+// transport.CertificatePrincipal of a client's verified certificate, or "" if it has none. Users
+// may share a certificate, so with that default an ordinary handler refuses every idempotency key.
+// Say who the callers are with [WithUser], or with one of these:
+//
+//	server.WithReplicaOptions(replica.WithPrincipal(replica.ByCertificate))
+//	server.WithReplicaOptions(replica.WithPrincipal(replica.Anonymous))
+//
+// A setting of [Config] overrides the corresponding option: Journal overrides replica.WithJournal,
+// and Peers, which has a default, always overrides replica.WithPeerListener.
+func WithReplicaOptions(opts ...replica.Option) Option {
+	return newOption(func(o *options) { o.replica = append(o.replica, opts...) })
+}
+
+// WithOrdinaryHandlers lets the unary writes, timers and done functions of a service with tables be
+// ordinary Go. It is short for [WithReplicaOptions] with [replica.WithOrdinaryHandlers]. A
+// service with tables needs either this option or [replica.WithDeterministic].
+func WithOrdinaryHandlers() Option { return WithReplicaOptions(replica.WithOrdinaryHandlers()) }
+
+// WithUser identifies callers with the program's own authentication, whichever metadata that reads.
+// authenticate returns a context with the caller, or a status error; the AuthFunc of
+// go-grpc-middleware is such a function. user returns the stable name of the caller in that
+// context, or "" if it has none. The name must include the tenant if a user has several. Both
+// functions may be called concurrently.
+//
+// The option sets [replica.WithSessionAuth], because session streams bypass the interceptors, and
+// [replica.WithPrincipal], so that no user receives another's stored reply. It installs no
+// interceptor: keep the one that calls authenticate, or handlers will not find the user.
+//
+// authenticate also checks every call that a stock client makes to a replicated service. To keep a
+// method public, such as a login, return ctx unchanged if grpc.Method reports that method. A
+// library client must send its token with grpc.WithPerRPCCredentials, and declare its user with
+// transport.WithPrincipal.
+func WithUser(authenticate func(context.Context) (context.Context, error), user func(context.Context) string) Option {
+	if authenticate == nil || user == nil {
+		return newOption(func(o *options) { o.problems.AddIf(true, "WithUser: a function is nil") })
+	}
+
+	checkSession := func(ctx context.Context) error {
+		_, err := authenticate(ctx)
+		return err
+	}
+	identify := func(ctx context.Context) string {
+		if name := user(ctx); name != "" {
+			return name
+		}
+
+		// No interceptor has authenticated this call, for example because its handler does that
+		// itself. Its callers would otherwise all be anonymous, and share their idempotency keys.
+		authenticated, err := authenticate(ctx)
+		if err != nil {
+			return ""
+		}
+		return user(authenticated)
+	}
+	return WithReplicaOptions(replica.WithSessionAuth(checkSession), replica.WithPrincipal(identify))
+}
+
+// WithoutSessionAuth confirms that anyone who reaches the client port may open a session, as in a
+// public service whose interceptors only log.
+//
+// Each library client opens a session stream, which bypasses the server's interceptors. A stranger
+// could use it to occupy the replicas' memory and delay other clients. With Config.Insecure or
+// Config.AnonymousClients no certificate protects that stream, so a server with interceptors fails
+// to start unless it has [WithUser], replica.WithSessionAuth or this option. The option removes no
+// check that another has set.
+func WithoutSessionAuth() Option { return newOption(func(o *options) { o.allowsOpenSessions = true }) }
+
+// WithServerOptions adds gRPC options. Interceptors from grpc.ChainUnaryInterceptor and
+// grpc.ChainStreamInterceptor follow Understudy's. grpc.Creds has no effect; set Config.TLS.
+func WithServerOptions(opts ...grpc.ServerOption) Option {
+	return newOption(func(o *options) { o.grpc = append(o.grpc, opts...) })
+}
+
+// WithKubernetes enables the setting -kubernetes, which selects the Kubernetes API as the store.
+// Pass Connect of package election/kubernetes:
+//
+//	server.WithKubernetes(kubernetes.Connect)
+//
+// Without this option that setting is an error, and the program does not link client-go. The option
+// has no effect if another store is configured.
+func WithKubernetes[S election.Store](connect func(namespace string) (S, error)) Option {
+	return newOption(func(o *options) { o.kubernetes = settings.NewConnector(connect) })
+}
+
+// WithStartHook calls f once, after the services are registered and before the replica starts. f
+// must not block. A mirror and an export do not call it, and neither does a process whose
+// configuration is invalid, so use it to open what only a replica needs, such as a database.
+func WithStartHook(f func(*replica.Replica, *grpc.Server)) Option {
+	return newOption(func(o *options) { o.hooks = append(o.hooks, f) })
+}

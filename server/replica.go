@@ -1,0 +1,239 @@
+package server
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"net"
+	"slices"
+	"strings"
+
+	"google.golang.org/grpc"
+	healthpb "google.golang.org/grpc/health/grpc_health_v1"
+	"google.golang.org/grpc/reflection"
+
+	"github.com/understudy-rpc/understudy/election/memory"
+	"github.com/understudy-rpc/understudy/internal/principal"
+	"github.com/understudy-rpc/understudy/journal"
+	"github.com/understudy-rpc/understudy/journal/archive"
+	"github.com/understudy-rpc/understudy/replica"
+	"github.com/understudy-rpc/understudy/server/internal/settings"
+)
+
+// openReplica validates the configuration, opens the ports and the journal, and builds the replica.
+// The caller must release n, even after an error.
+func (n *Node) openReplica() error {
+	c := n.config
+	o := n.options
+	kind := n.kind
+
+	// Every check runs, so that the user need not start the replica once for each mistake.
+	creds, credsErr := c.loadCredentials()
+	location, locationErr := settings.Common(c.Config).Locate(c.Service, o.kubernetes)
+	archiving, archiveErr := c.parseArchive(o)
+	replicaErr := c.checkReplica(kind, o, location, locationErr == nil)
+	if err := errors.Join(append(o.problems, c.check(), credsErr, locationErr, archiveErr, replicaErr)...); err != nil {
+		return fmt.Errorf("%w:\n%w", errInvalidConfig, err)
+	}
+
+	// Connect to the services that the handlers call. This follows the checks, because each
+	// connection uses the same settings, and would report their problems again.
+	dial := c.Dial
+	if o.dial != nil {
+		dial = o.dial
+	}
+	disconnect, err := c.connectCallees(&o, dial)
+	n.onRelease(disconnect)
+	if err == nil && len(o.callees) > 0 { // replica.New checks the options of their connections
+		err = errors.Join(c.checkOwnCallees(&o), c.checkReplica(kind, o, location, true))
+	}
+	if err != nil {
+		return fmt.Errorf("%w:\n%w", errInvalidConfig, err)
+	}
+
+	m, err := newMonitor()
+	if err != nil {
+		return err
+	}
+
+	// The ports open before the journal, which can take longer than a liveness probe waits.
+	files := newFileGuard()
+	lis, err := c.listen(files)
+	n.onRelease(lis.close)
+	if err != nil {
+		return err
+	}
+
+	opts := append(c.defaultReplicaOptions(location), o.replica...)
+	acceptPeers := c.acceptPeers(creds, location.Certificates, &o)
+	opts = append(opts, replica.WithPeerListener(lis.peers, creds.dialPeers, acceptPeers),
+		replica.WithHealthServer(m.health), replica.WithFailoverHook(m.observer.Failover))
+	opts = append(opts, c.replicaOptions(location, lis.clients.Addr().String())...)
+	if c.admitsStrangers() && !o.allowsOpenSessions {
+		opts = append(opts, replica.WithRequiredSessionAuth())
+	}
+	var archived *archive.Journal
+	if c.Journal != "" {
+		j, err := openJournal(c.Journal, archiving)
+		if err != nil {
+			return err
+		}
+		n.onRelease(func() { _ = j.Close() }) // Serve reports a journal that has failed
+		opts = append(opts, replica.WithJournal(j))
+		archived, _ = j.(*archive.Journal) // nil without an archive
+	}
+	r, err := replica.New(context.Background(), "etcd://"+location.Target, kind, opts...)
+	if err != nil {
+		return err
+	}
+	n.onRelease(func() { _ = r.Stop(n.closing) }) // frees a replica that has never served
+	if err := m.observer.Replica(r); err != nil {
+		return err
+	}
+	files.register(m.registry, r.Status().Group)
+
+	// A program with an archive and a sink is meant to have a mirror. Export the position that the
+	// mirror should reach.
+	if expectsMirror := archived != nil && o.openSink != nil; expectsMirror {
+		m.registry.MustRegister(newMirrorTarget(r.Status().Group, archived))
+	}
+
+	n.replica = r
+	n.monitor = m
+	n.listeners = lis
+	n.clientCreds = creds.clients
+	return nil
+}
+
+// serveReplica completes s, and serves until ctx ends or the replica fails.
+func (n *Node) serveReplica(ctx context.Context, s *grpc.Server) error {
+	// gRPC ends the process if a service is registered twice.
+	services := slices.Collect(maps.Keys(s.GetServiceInfo()))
+	if !slices.Contains(services, healthpb.Health_ServiceDesc.ServiceName) {
+		healthpb.RegisterHealthServer(s, n.monitor.health)
+	}
+	if !slices.ContainsFunc(services, isReflectionService) {
+		reflection.Register(s)
+	}
+
+	for _, hook := range n.options.hooks {
+		hook(n.replica, s)
+	}
+	if n.listeners.monitoring != nil {
+		defer serveHTTP(n.listeners.monitoring, n.monitor.handler(n.replica)).Close()
+	}
+	return n.config.serve(ctx, n.replica, s, n.listeners.clients)
+}
+
+func isReflectionService(name string) bool { return strings.HasPrefix(name, "grpc.reflection.") }
+
+// checkReplica returns the errors of replica.New. The real replica needs the ports and the journal,
+// which an invalid configuration must not open, so this creates one that never serves.
+func (c Config) checkReplica(kind replica.Kind, o options, location settings.Location, isLocated bool) error {
+	if !isLocated || location.Seeds != nil { // another check has reported the cause
+		location = settings.Location{Target: "/unknown", Store: memory.NewStore()}
+	}
+
+	const anyListener = "127.0.0.1:1"
+	ctx := context.Background()
+	opts := slices.Concat(c.defaultReplicaOptions(location), o.replica, c.replicaOptions(location, anyListener))
+	if c.Journal != "" && !c.Dev { // some options need a synced journal
+		opts = append(opts, replica.WithJournal(new(emptyJournal)))
+	}
+	r, err := replica.New(ctx, "etcd://"+location.Target, kind, opts...)
+	if err != nil {
+		return err
+	}
+	return r.Stop(ctx)
+}
+
+// defaultReplicaOptions returns the options that precede those of [WithReplicaOptions].
+func (c Config) defaultReplicaOptions(location settings.Location) []replica.Option {
+	opts := []replica.Option{
+		replica.WithStockClients(),
+		replica.WithPrincipal(principal.OfCertificate),
+		replica.WithPeerRoles(c.peerRole),
+	}
+	if location.Store == nil { // makes New reject replica.WithStore, which would override -etcd
+		opts = append(opts, replica.WithEtcd(nil, "", ""))
+	}
+	if c.InMemory {
+		opts = append(opts, replica.WithJournal(new(journal.Memory)))
+	}
+	return opts
+}
+
+// replicaOptions translates the settings that need no cleanup. clients is the listener's address.
+func (c Config) replicaOptions(location settings.Location, clients string) (opts []replica.Option) {
+	addIf := func(ok bool, option replica.Option) {
+		if ok {
+			opts = append(opts, option)
+		}
+	}
+	advertise := c.Advertise
+	if advertise == settings.Host(advertise) {
+		_, port, _ := net.SplitHostPort(clients)
+		advertise = net.JoinHostPort(advertise, port)
+	}
+	addIf(location.Store != nil, replica.WithStore(location.Store))
+	addIf(location.HasCredentials(), replica.WithEtcd(location.TLS, location.User, location.Password))
+	addIf(c.Dev, replica.WithDevelopment())
+	addIf(!c.Dev, replica.WithoutBootstrap())
+	addIf(c.QuorumCommit, replica.WithQuorumCommit())
+	addIf(c.Insecure, replica.WithInsecurePeers())
+	addIf(c.Name != "", replica.WithName(c.Name))
+	addIf(c.Shard != "", replica.WithShard(c.Shard))
+	addIf(c.Advertise != "", replica.WithAdvertiseAddr(advertise))
+	addIf(c.DrainDelay != 0, replica.WithDrainDelay(c.DrainDelay))
+	return opts
+}
+
+// serve serves until ctx is done. It then calls Stop, whose deadline lets running calls finish.
+func (c Config) serve(ctx context.Context, r *replica.Replica, s *grpc.Server, lis net.Listener) error {
+	served := make(chan error, 1)
+	go func() { served <- r.Serve(context.WithoutCancel(ctx), s, lis) }()
+	select {
+	case err := <-served:
+		return err
+	case <-ctx.Done():
+	}
+	stopping, cancel := context.WithTimeout(context.WithoutCancel(ctx), c.StopTimeout)
+	defer cancel()
+	err := r.Stop(stopping)
+	if stopping.Err() != nil {
+		_ = r.Stop(stopping) // with a context that is done, it cuts the graceful stop short
+	}
+	if c.Dev && errors.Is(err, replica.ErrLastInSync) {
+		err = nil
+	}
+	return errors.Join(err, <-served) // the journal must stay open until Serve has returned
+}
+
+// listeners holds a replica's ports. monitoring is nil if it is off.
+type listeners struct{ clients, peers, monitoring net.Listener }
+
+// listen opens the ports. The caller must close the result, even after an error.
+func (c Config) listen(files *fileGuard) (l listeners, _ error) {
+	var p settings.Problems
+	open := func(flag, addr string, port port) net.Listener {
+		lis, err := files.listen(addr, port)
+		p.AddIf(err != nil, "%w; change %s", err, flag)
+		return lis
+	}
+
+	l.clients = open("-listen", c.Listen, clientPort)
+	l.peers = open("-peers", c.Peers, peerPort)
+	if c.Monitoring != off {
+		l.monitoring = open("-monitoring", c.Monitoring, monitoringPort)
+	}
+	return l, errors.Join(p...)
+}
+
+func (l listeners) close() {
+	for _, lis := range []net.Listener{l.clients, l.peers, l.monitoring} {
+		if lis != nil {
+			_ = lis.Close() // its server may have closed it
+		}
+	}
+}
