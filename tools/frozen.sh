@@ -17,7 +17,8 @@ fail() {
 
 # The commit at which each protocol was frozen. Add a line when you introduce the next one.
 frozen="2 bf2a350f597164334082c21f7a2bd64d60358341
-3 c4590b341f538cc8fc24ce43686833875a4a3f06"
+3 c4590b341f538cc8fc24ce43686833875a4a3f06
+4 1d6efb8e00284740580ce96131bacb3dd1ad9ac8"
 
 while read -r _ commit; do
 	git rev-parse --quiet --verify "$commit^{commit}" >/dev/null || fail "the commit $commit is missing; run git fetch"

@@ -38,7 +38,12 @@ type Schema struct {
 	Protocol uint32 `protobuf:"varint,5,opt,name=protocol,proto3" json:"protocol,omitempty"`
 	// The indexes, in the order of their declaration. Every replica measures the growth of a call with those of the
 	// record, so that all agree on whether the state quota admits it.
-	IndexLayouts  []*IndexLayout `protobuf:"bytes,7,rep,name=index_layouts,json=indexLayouts,proto3" json:"index_layouts,omitempty"`
+	IndexLayouts []*IndexLayout `protobuf:"bytes,7,rep,name=index_layouts,json=indexLayouts,proto3" json:"index_layouts,omitempty"`
+	// In a record: the sorted fingerprints of the releases that the group has replaced since its
+	// latest migration started. Such a release may lack tables and methods. Since protocol 5.
+	EarlierReleases []uint64 `protobuf:"fixed64,8,rep,packed,name=earlier_releases,json=earlierReleases,proto3" json:"earlier_releases,omitempty"`
+	// Lets a replica find the keys of a call whose method it lacks. Since protocol 5.
+	KeyedRequests *KeyedRequests `protobuf:"bytes,9,opt,name=keyed_requests,json=keyedRequests,proto3" json:"keyed_requests,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -115,6 +120,129 @@ func (x *Schema) GetIndexLayouts() []*IndexLayout {
 	return nil
 }
 
+func (x *Schema) GetEarlierReleases() []uint64 {
+	if x != nil {
+		return x.EarlierReleases
+	}
+	return nil
+}
+
+func (x *Schema) GetKeyedRequests() *KeyedRequests {
+	if x != nil {
+		return x.KeyedRequests
+	}
+	return nil
+}
+
+// KeyedRequests describes the requests of the ordinary methods that have keys.
+type KeyedRequests struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Sorted by method.
+	Methods []*KeyedRequest `protobuf:"bytes,1,rep,name=methods,proto3" json:"methods,omitempty"`
+	// Like Schema.files, with the types of the requests.
+	Files         []byte `protobuf:"bytes,2,opt,name=files,proto3" json:"files,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *KeyedRequests) Reset() {
+	*x = KeyedRequests{}
+	mi := &file_understudy_v1_schema_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *KeyedRequests) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*KeyedRequests) ProtoMessage() {}
+
+func (x *KeyedRequests) ProtoReflect() protoreflect.Message {
+	mi := &file_understudy_v1_schema_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use KeyedRequests.ProtoReflect.Descriptor instead.
+func (*KeyedRequests) Descriptor() ([]byte, []int) {
+	return file_understudy_v1_schema_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *KeyedRequests) GetMethods() []*KeyedRequest {
+	if x != nil {
+		return x.Methods
+	}
+	return nil
+}
+
+func (x *KeyedRequests) GetFiles() []byte {
+	if x != nil {
+		return x.Files
+	}
+	return nil
+}
+
+type KeyedRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The full method name.
+	Method string `protobuf:"bytes,1,opt,name=method,proto3" json:"method,omitempty"`
+	// The full name of the request's type.
+	Message       string `protobuf:"bytes,2,opt,name=message,proto3" json:"message,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *KeyedRequest) Reset() {
+	*x = KeyedRequest{}
+	mi := &file_understudy_v1_schema_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *KeyedRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*KeyedRequest) ProtoMessage() {}
+
+func (x *KeyedRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_understudy_v1_schema_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use KeyedRequest.ProtoReflect.Descriptor instead.
+func (*KeyedRequest) Descriptor() ([]byte, []int) {
+	return file_understudy_v1_schema_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *KeyedRequest) GetMethod() string {
+	if x != nil {
+		return x.Method
+	}
+	return ""
+}
+
+func (x *KeyedRequest) GetMessage() string {
+	if x != nil {
+		return x.Message
+	}
+	return ""
+}
+
 // IndexLayout determines the size of an index's entry for a row, without the row's descriptor.
 type IndexLayout struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -128,7 +256,7 @@ type IndexLayout struct {
 
 func (x *IndexLayout) Reset() {
 	*x = IndexLayout{}
-	mi := &file_understudy_v1_schema_proto_msgTypes[1]
+	mi := &file_understudy_v1_schema_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -140,7 +268,7 @@ func (x *IndexLayout) String() string {
 func (*IndexLayout) ProtoMessage() {}
 
 func (x *IndexLayout) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_schema_proto_msgTypes[1]
+	mi := &file_understudy_v1_schema_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -153,7 +281,7 @@ func (x *IndexLayout) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IndexLayout.ProtoReflect.Descriptor instead.
 func (*IndexLayout) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_schema_proto_rawDescGZIP(), []int{1}
+	return file_understudy_v1_schema_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *IndexLayout) GetTable() string {
@@ -189,7 +317,7 @@ type ColumnLayout struct {
 
 func (x *ColumnLayout) Reset() {
 	*x = ColumnLayout{}
-	mi := &file_understudy_v1_schema_proto_msgTypes[2]
+	mi := &file_understudy_v1_schema_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -201,7 +329,7 @@ func (x *ColumnLayout) String() string {
 func (*ColumnLayout) ProtoMessage() {}
 
 func (x *ColumnLayout) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_schema_proto_msgTypes[2]
+	mi := &file_understudy_v1_schema_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -214,7 +342,7 @@ func (x *ColumnLayout) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ColumnLayout.ProtoReflect.Descriptor instead.
 func (*ColumnLayout) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_schema_proto_rawDescGZIP(), []int{2}
+	return file_understudy_v1_schema_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *ColumnLayout) GetDefaultSize() uint32 {
@@ -239,14 +367,18 @@ type TableSchema struct {
 	// Sorted by path. A record keeps the fields that a release has removed.
 	Fields []*FieldSchema `protobuf:"bytes,3,rep,name=fields,proto3" json:"fields,omitempty"`
 	// Set in a copy of a record, as of the time when it was taken.
-	HasRows       bool `protobuf:"varint,4,opt,name=has_rows,json=hasRows,proto3" json:"has_rows,omitempty"`
+	HasRows bool `protobuf:"varint,4,opt,name=has_rows,json=hasRows,proto3" json:"has_rows,omitempty"`
+	// In a record: the latest primary does not declare the table, but keeps its rows. Since protocol 5.
+	Carried bool `protobuf:"varint,5,opt,name=carried,proto3" json:"carried,omitempty"`
+	// Replaces Schema.files for a carried table, whose type the latest primary may lack. Since protocol 5.
+	Files         []byte `protobuf:"bytes,6,opt,name=files,proto3" json:"files,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *TableSchema) Reset() {
 	*x = TableSchema{}
-	mi := &file_understudy_v1_schema_proto_msgTypes[3]
+	mi := &file_understudy_v1_schema_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -258,7 +390,7 @@ func (x *TableSchema) String() string {
 func (*TableSchema) ProtoMessage() {}
 
 func (x *TableSchema) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_schema_proto_msgTypes[3]
+	mi := &file_understudy_v1_schema_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -271,7 +403,7 @@ func (x *TableSchema) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TableSchema.ProtoReflect.Descriptor instead.
 func (*TableSchema) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_schema_proto_rawDescGZIP(), []int{3}
+	return file_understudy_v1_schema_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *TableSchema) GetName() string {
@@ -302,6 +434,20 @@ func (x *TableSchema) GetHasRows() bool {
 	return false
 }
 
+func (x *TableSchema) GetCarried() bool {
+	if x != nil {
+		return x.Carried
+	}
+	return false
+}
+
+func (x *TableSchema) GetFiles() []byte {
+	if x != nil {
+		return x.Files
+	}
+	return nil
+}
+
 // FieldSchema describes a field of a row, at any depth, or a value of such a field's enum.
 type FieldSchema struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -319,7 +465,7 @@ type FieldSchema struct {
 
 func (x *FieldSchema) Reset() {
 	*x = FieldSchema{}
-	mi := &file_understudy_v1_schema_proto_msgTypes[4]
+	mi := &file_understudy_v1_schema_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -331,7 +477,7 @@ func (x *FieldSchema) String() string {
 func (*FieldSchema) ProtoMessage() {}
 
 func (x *FieldSchema) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_schema_proto_msgTypes[4]
+	mi := &file_understudy_v1_schema_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -344,7 +490,7 @@ func (x *FieldSchema) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FieldSchema.ProtoReflect.Descriptor instead.
 func (*FieldSchema) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_schema_proto_rawDescGZIP(), []int{4}
+	return file_understudy_v1_schema_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *FieldSchema) GetPath() string {
@@ -392,7 +538,7 @@ type Migration struct {
 
 func (x *Migration) Reset() {
 	*x = Migration{}
-	mi := &file_understudy_v1_schema_proto_msgTypes[5]
+	mi := &file_understudy_v1_schema_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -404,7 +550,7 @@ func (x *Migration) String() string {
 func (*Migration) ProtoMessage() {}
 
 func (x *Migration) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_schema_proto_msgTypes[5]
+	mi := &file_understudy_v1_schema_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -417,7 +563,7 @@ func (x *Migration) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Migration.ProtoReflect.Descriptor instead.
 func (*Migration) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_schema_proto_rawDescGZIP(), []int{5}
+	return file_understudy_v1_schema_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *Migration) GetName() string {
@@ -472,7 +618,7 @@ type SchemaUpdate struct {
 
 func (x *SchemaUpdate) Reset() {
 	*x = SchemaUpdate{}
-	mi := &file_understudy_v1_schema_proto_msgTypes[6]
+	mi := &file_understudy_v1_schema_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -484,7 +630,7 @@ func (x *SchemaUpdate) String() string {
 func (*SchemaUpdate) ProtoMessage() {}
 
 func (x *SchemaUpdate) ProtoReflect() protoreflect.Message {
-	mi := &file_understudy_v1_schema_proto_msgTypes[6]
+	mi := &file_understudy_v1_schema_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -497,7 +643,7 @@ func (x *SchemaUpdate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SchemaUpdate.ProtoReflect.Descriptor instead.
 func (*SchemaUpdate) Descriptor() ([]byte, []int) {
-	return file_understudy_v1_schema_proto_rawDescGZIP(), []int{6}
+	return file_understudy_v1_schema_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *SchemaUpdate) GetRelease() *Schema {
@@ -532,7 +678,7 @@ var File_understudy_v1_schema_proto protoreflect.FileDescriptor
 
 const file_understudy_v1_schema_proto_rawDesc = "" +
 	"\n" +
-	"\x1aunderstudy/v1/schema.proto\x12\runderstudy.v1\x1a\x1eunderstudy/v1/connection.proto\"\xa1\x02\n" +
+	"\x1aunderstudy/v1/schema.proto\x12\runderstudy.v1\x1a\x1eunderstudy/v1/connection.proto\"\x91\x03\n" +
 	"\x06Schema\x126\n" +
 	"\amethods\x18\x01 \x03(\v2\x1c.understudy.v1.MethodOptionsR\amethods\x122\n" +
 	"\x06tables\x18\x02 \x03(\v2\x1a.understudy.v1.TableSchemaR\x06tables\x128\n" +
@@ -541,19 +687,29 @@ const file_understudy_v1_schema_proto_rawDesc = "" +
 	"migrations\x12\x14\n" +
 	"\x05files\x18\x04 \x01(\fR\x05files\x12\x1a\n" +
 	"\bprotocol\x18\x05 \x01(\rR\bprotocol\x12?\n" +
-	"\rindex_layouts\x18\a \x03(\v2\x1a.understudy.v1.IndexLayoutR\findexLayouts\"p\n" +
+	"\rindex_layouts\x18\a \x03(\v2\x1a.understudy.v1.IndexLayoutR\findexLayouts\x12)\n" +
+	"\x10earlier_releases\x18\b \x03(\x06R\x0fearlierReleases\x12C\n" +
+	"\x0ekeyed_requests\x18\t \x01(\v2\x1c.understudy.v1.KeyedRequestsR\rkeyedRequests\"\\\n" +
+	"\rKeyedRequests\x125\n" +
+	"\amethods\x18\x01 \x03(\v2\x1b.understudy.v1.KeyedRequestR\amethods\x12\x14\n" +
+	"\x05files\x18\x02 \x01(\fR\x05files\"@\n" +
+	"\fKeyedRequest\x12\x16\n" +
+	"\x06method\x18\x01 \x01(\tR\x06method\x12\x18\n" +
+	"\amessage\x18\x02 \x01(\tR\amessage\"p\n" +
 	"\vIndexLayout\x12\x14\n" +
 	"\x05table\x18\x01 \x01(\tR\x05table\x12\x14\n" +
 	"\x05depth\x18\x02 \x01(\rR\x05depth\x125\n" +
 	"\acolumns\x18\x03 \x03(\v2\x1b.understudy.v1.ColumnLayoutR\acolumns\"N\n" +
 	"\fColumnLayout\x12!\n" +
 	"\fdefault_size\x18\x01 \x01(\rR\vdefaultSize\x12\x1b\n" +
-	"\ttext_path\x18\x02 \x03(\x04R\btextPath\"\x8a\x01\n" +
+	"\ttext_path\x18\x02 \x03(\x04R\btextPath\"\xba\x01\n" +
 	"\vTableSchema\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
 	"\amessage\x18\x02 \x01(\tR\amessage\x122\n" +
 	"\x06fields\x18\x03 \x03(\v2\x1a.understudy.v1.FieldSchemaR\x06fields\x12\x19\n" +
-	"\bhas_rows\x18\x04 \x01(\bR\ahasRows\"_\n" +
+	"\bhas_rows\x18\x04 \x01(\bR\ahasRows\x12\x18\n" +
+	"\acarried\x18\x05 \x01(\bR\acarried\x12\x14\n" +
+	"\x05files\x18\x06 \x01(\fR\x05files\"_\n" +
 	"\vFieldSchema\x12\x12\n" +
 	"\x04path\x18\x01 \x01(\tR\x04path\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x12\n" +
@@ -583,31 +739,35 @@ func file_understudy_v1_schema_proto_rawDescGZIP() []byte {
 	return file_understudy_v1_schema_proto_rawDescData
 }
 
-var file_understudy_v1_schema_proto_msgTypes = make([]protoimpl.MessageInfo, 7)
+var file_understudy_v1_schema_proto_msgTypes = make([]protoimpl.MessageInfo, 9)
 var file_understudy_v1_schema_proto_goTypes = []any{
 	(*Schema)(nil),        // 0: understudy.v1.Schema
-	(*IndexLayout)(nil),   // 1: understudy.v1.IndexLayout
-	(*ColumnLayout)(nil),  // 2: understudy.v1.ColumnLayout
-	(*TableSchema)(nil),   // 3: understudy.v1.TableSchema
-	(*FieldSchema)(nil),   // 4: understudy.v1.FieldSchema
-	(*Migration)(nil),     // 5: understudy.v1.Migration
-	(*SchemaUpdate)(nil),  // 6: understudy.v1.SchemaUpdate
-	(*MethodOptions)(nil), // 7: understudy.v1.MethodOptions
+	(*KeyedRequests)(nil), // 1: understudy.v1.KeyedRequests
+	(*KeyedRequest)(nil),  // 2: understudy.v1.KeyedRequest
+	(*IndexLayout)(nil),   // 3: understudy.v1.IndexLayout
+	(*ColumnLayout)(nil),  // 4: understudy.v1.ColumnLayout
+	(*TableSchema)(nil),   // 5: understudy.v1.TableSchema
+	(*FieldSchema)(nil),   // 6: understudy.v1.FieldSchema
+	(*Migration)(nil),     // 7: understudy.v1.Migration
+	(*SchemaUpdate)(nil),  // 8: understudy.v1.SchemaUpdate
+	(*MethodOptions)(nil), // 9: understudy.v1.MethodOptions
 }
 var file_understudy_v1_schema_proto_depIdxs = []int32{
-	7, // 0: understudy.v1.Schema.methods:type_name -> understudy.v1.MethodOptions
-	3, // 1: understudy.v1.Schema.tables:type_name -> understudy.v1.TableSchema
-	5, // 2: understudy.v1.Schema.migrations:type_name -> understudy.v1.Migration
-	1, // 3: understudy.v1.Schema.index_layouts:type_name -> understudy.v1.IndexLayout
-	2, // 4: understudy.v1.IndexLayout.columns:type_name -> understudy.v1.ColumnLayout
-	4, // 5: understudy.v1.TableSchema.fields:type_name -> understudy.v1.FieldSchema
-	0, // 6: understudy.v1.SchemaUpdate.release:type_name -> understudy.v1.Schema
-	5, // 7: understudy.v1.SchemaUpdate.migration:type_name -> understudy.v1.Migration
-	8, // [8:8] is the sub-list for method output_type
-	8, // [8:8] is the sub-list for method input_type
-	8, // [8:8] is the sub-list for extension type_name
-	8, // [8:8] is the sub-list for extension extendee
-	0, // [0:8] is the sub-list for field type_name
+	9,  // 0: understudy.v1.Schema.methods:type_name -> understudy.v1.MethodOptions
+	5,  // 1: understudy.v1.Schema.tables:type_name -> understudy.v1.TableSchema
+	7,  // 2: understudy.v1.Schema.migrations:type_name -> understudy.v1.Migration
+	3,  // 3: understudy.v1.Schema.index_layouts:type_name -> understudy.v1.IndexLayout
+	1,  // 4: understudy.v1.Schema.keyed_requests:type_name -> understudy.v1.KeyedRequests
+	2,  // 5: understudy.v1.KeyedRequests.methods:type_name -> understudy.v1.KeyedRequest
+	4,  // 6: understudy.v1.IndexLayout.columns:type_name -> understudy.v1.ColumnLayout
+	6,  // 7: understudy.v1.TableSchema.fields:type_name -> understudy.v1.FieldSchema
+	0,  // 8: understudy.v1.SchemaUpdate.release:type_name -> understudy.v1.Schema
+	7,  // 9: understudy.v1.SchemaUpdate.migration:type_name -> understudy.v1.Migration
+	10, // [10:10] is the sub-list for method output_type
+	10, // [10:10] is the sub-list for method input_type
+	10, // [10:10] is the sub-list for extension type_name
+	10, // [10:10] is the sub-list for extension extendee
+	0,  // [0:10] is the sub-list for field type_name
 }
 
 func init() { file_understudy_v1_schema_proto_init() }
@@ -622,7 +782,7 @@ func file_understudy_v1_schema_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_understudy_v1_schema_proto_rawDesc), len(file_understudy_v1_schema_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   7,
+			NumMessages:   9,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -19,6 +19,7 @@ import (
 	"google.golang.org/protobuf/types/known/emptypb"
 
 	"github.com/understudy-rpc/understudy/internal/format"
+	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/test/compat/upgrade/node"
 )
 
@@ -41,6 +42,12 @@ func TestRollingUpgradeTurnsOrdinaryHandlersOnAndOff(t *testing.T) {
 	defer load.stop()
 	load.wantRuns("the old build", false)
 
+	// Running replicas cannot skip a protocol.
+	for protocol := uint32(format.OutcomeProtocol); protocol < wire.Protocol; protocol++ {
+		for _, m := range g.members {
+			g.replace(m, buildOf(protocol))
+		}
+	}
 	roll(deterministic)
 	mirror := newMirror(g)
 	mirror.restart(newBuild)

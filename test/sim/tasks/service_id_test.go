@@ -327,7 +327,8 @@ func TestServiceWithoutItsStateAndItsRecordIsNew(t *testing.T) {
 
 // The previous release could run such a shard, and would compute other keys from the ID.
 func TestShardAtProtocol3RefusesTheIDOfMarkedKeys(t *testing.T) {
-	inBubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		useBuild(t, 4)
 		d := deploy(t, "s1", "s2")
 		d.root.InitShards()
 		d.payAll(true)
