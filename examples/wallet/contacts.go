@@ -4,6 +4,7 @@ import (
 	"context"
 	"flag"
 	"fmt"
+	"math/rand/v2"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -45,7 +46,7 @@ func (wallet) EraseContact(ctx context.Context, req *pb.EraseContactRequest) (*e
 // noteChange runs in each call that changes a contact.
 func noteChange(ctx context.Context, account string) {
 	c, _ := changes.Get(ctx, understudy.Key(account))
-	c.Newest = understudy.Rand(ctx).Uint64()
+	c.Newest = rand.Uint64()
 	changes.Put(ctx, understudy.Key(account), c)
 
 	if !contactCopy.IsPending(ctx, understudy.Key(account, c.Started)) {
