@@ -114,7 +114,7 @@ var (
 	sharedHeader = Difference{
 		"A unary handler gets no error if it sets a header that an interceptor has sent, and it cannot select" +
 			" a compressor.",
-		"Backups run the handler without the RPC, and must get the same result.",
+		"Its header is part of the replicated reply, which can outlive the RPC.",
 	}
 )
 

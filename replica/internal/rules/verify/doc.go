@@ -27,6 +27,11 @@
 //   - Without tables, a difference in state is found only when it affects output.
 //   - A comparison of the states omits the reply log, the handlers' stacks and the messages that
 //     were already sent.
+//   - Different builds may have different protobuf schemas, so they ignore what an encoder may
+//     choose: the order of fields and map entries, packing, and whether zero or empty values are
+//     present. That includes the order in a list of messages that set only the fields 1 and 2,
+//     which is encoded like a map.
+//   - If only the primary panics, the backups adopt its state.
 //   - Without a journal, a restart clears the quarantine until the next mismatch.
 //
 // A checksum reaches backups and disks up to about 200 ms after the reply, so a crash can lose it.
