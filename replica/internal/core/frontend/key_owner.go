@@ -47,8 +47,8 @@ func keyRefusal(cause, remedy string) error {
 
 // checkKeyOwner returns an error if an ordinary handler must not run for a call, because other
 // users may share the scope of its idempotency key. Such a handler can tell users apart by anything
-// in its context, for example a cookie. If Bob then sent Ada's key and request, he would receive her
-// ticket, and buy nothing. caller is the verified metadata, and ctx has passed the interceptors.
+// in its context, for example a cookie. If Bob then sent Ada's key and request, he would receive
+// her ticket, and buy nothing. caller is the verified metadata. ctx has passed the interceptors.
 func (c *Config) checkKeyOwner(ctx context.Context, caller metadata.MD) error {
 	key := caller[wire.IdempotencyKey]
 	if len(key) == 0 {
