@@ -119,35 +119,24 @@ func ExampleIndex() {
 	// ada/home 7
 }
 
-// The first page of an index has no bound. After(0, "") would skip every count above 0.
+// A scan resumes after the values and the key of its last row, even if another row has those
+// values.
 func ExampleAfter() {
 	call, stop := serveTable(func(ctx context.Context, user string) error {
-		for page, count := range map[string]int64{"home": 7, "help": 1, "cart": 30, "news": 7, "jobs": 0} {
+		for page, count := range map[string]int64{"home": 7, "help": 1, "cart": 30, "news": 7} {
 			visits.Put(ctx, understudy.Key(user, page), wrapperspb.Int64(count))
 		}
-
-		var bound understudy.ScanOption // the zero value selects all rows
-		for {
-			var page []understudy.Path
-			for key, count := range mostVisited.Scan(ctx, understudy.Key(user), bound) {
-				page = append(page, key)
-				bound = understudy.After(count.Value, key) // a service puts both into its page token
-				if len(page) == 2 {
-					break
-				}
-			}
-			if len(page) == 0 {
-				return nil
-			}
-			fmt.Println(page)
+		last := understudy.Key(user, "home")
+		for key, count := range mostVisited.Scan(ctx, understudy.Key(user), understudy.After(7, last)) {
+			fmt.Println(key, count.Value)
 		}
+		return nil
 	}, replica.WithKey(testpb.TestService_Ping_FullMethodName, "value"))
 	defer stop()
 	must(call("ada"))
 	// Output:
-	// [ada/cart ada/home]
-	// [ada/news ada/help]
-	// [ada/jobs]
+	// ada/news 7
+	// ada/help 1
 }
 
 // With a key option, a handler that waits blocks only its own key.
@@ -229,7 +218,8 @@ func serveTable(handle func(context.Context, string) error, opts ...replica.Opti
 		}))
 	g := group{etcd: memory.NewStore(),
 		register: func(s grpc.ServiceRegistrar) { s.RegisterService(&desc, struct{}{}) }}
-	stopReplica := g.joinWith("alone", replica.Tables(visits, mostVisited), opts...)
+	stopReplica := g.joinWith("alone", replica.Tables(visits, mostVisited, emails, byAddress, byLength, perSection),
+		opts...)
 	conn := g.dial()
 	call := func(value string) error {
 		_, err := testpb.NewTestServiceClient(conn).Ping(context.Background(), &testpb.PingRequest{Value: value})

@@ -11,7 +11,7 @@ import "github.com/understudy-rpc/understudy/internal/tables"
 //
 // The conversion Path(s) escapes nothing. It is safe if:
 //   - s is a key that the service has stored, as string(key) in a field of a row.
-//   - s is a page token for [After] or [Before], which only narrow a scan.
+//   - s is a bound for [After] or [Before], which only narrow a scan.
 //   - s is a path whose slashes the caller may choose, as with the key option "field...". The
 //     caller can then name any row. To confine it, write Key(owner, Path(s)).
 //

@@ -7,6 +7,7 @@ import (
 
 	"google.golang.org/grpc/codes"
 
+	"github.com/understudy-rpc/understudy"
 	"github.com/understudy-rpc/understudy/internal/slot"
 )
 
@@ -150,6 +151,16 @@ func (m *model) scan(table int, q query, yield func(string, value) bool) {
 	}
 }
 
+func (m *model) totals(table int, key string) map[string]understudy.Total {
+	byName := map[string]understudy.Total{}
+	m.scan(table, query{Key: key, Indexed: true, Computed: true}, func(_ string, v value) bool {
+		t := byName[v.Name]
+		byName[v.Name] = understudy.Total{Count: t.Count + 1, Sum: t.Sum + int64(v.Number)}
+		return true
+	})
+	return byName
+}
+
 // sortKey returns the parts by which q sorts r. The last is the row key.
 func (q query) sortKey(r row) []any {
 	if q.Indexed {
@@ -175,6 +186,9 @@ func (q query) compare(a, b []any) (c int) {
 }
 
 func (q query) selects(r row) bool {
+	if q.Computed && !isInViews(r.value) {
+		return false
+	}
 	key := q.sortKey(r)
 	// isBeyond reports whether r is after a bound for the sign 1, or before it for -1.
 	isBeyond := func(values []any, sign int) bool {

@@ -8,6 +8,8 @@ import (
 	"strings"
 
 	"pgregory.net/rapid"
+
+	"github.com/understudy-rpc/understudy"
 )
 
 // A call is one step of a program.
@@ -30,6 +32,7 @@ const (
 	setTimer    opKind = "set timer"
 	cancelTimer opKind = "cancel timer"
 	scan        opKind = "scan"
+	totals      opKind = "read the totals below the query's key"
 )
 
 // An op is one operation of a handler. Each kind uses only some of the fields.
@@ -52,12 +55,17 @@ type value struct {
 }
 
 // A query selects the rows of a scan. Each table has an index by ("name", "-number") for each depth
-// below maxDepth.
+// below maxDepth. It also has a computed index with that order, and a sum of the numbers by name.
+// Both omit the rows that isInViews rejects.
 type query struct {
 	Key                  string
 	Indexed, Reverse     bool
 	Equal, After, Before []any
+	Computed             bool  // if Indexed is set, the scan uses the computed index
+	PageSize             int32 // unless it is 0, the rows are read in pages
 }
+
+func isInViews(v value) bool { return v.Number != 1 }
 
 const maxDepth = 3
 
@@ -119,6 +127,8 @@ func drawQuery(t *rapid.T, callKey string) query {
 	if q.Indexed {
 		q.Equal = drawParts(0)
 	}
+	q.Computed = q.Indexed && rapid.Bool().Draw(t, "computed")
+	q.PageSize = rapid.SampledFrom([]int32{0, 0, 1, 7}).Draw(t, "page size")
 	q.After = drawParts(len(q.Equal))
 	q.Before = drawParts(len(q.Equal))
 	return q
@@ -126,14 +136,18 @@ func drawQuery(t *rapid.T, callKey string) query {
 
 // ops generates the operations of a call, or those within the given number of nested scans.
 func ops(c call, scans int) *rapid.Generator[op] {
-	kinds := []opKind{put, remove, scan, putTTL, put, remove, get, putKeepTTL, setTimer, cancelTimer}
+	kinds := []opKind{put, remove, scan, putTTL, put, remove, get, putKeepTTL, setTimer, cancelTimer, totals}
 	if c.ReadOnly {
-		kinds = []opKind{scan, get, scan, scan, get, scan, put}
+		kinds = []opKind{scan, get, scan, scan, get, scan, put, totals}
 	}
 	return rapid.Custom(func(t *rapid.T) op {
 		o := op{Kind: rapid.SampledFrom(kinds).Draw(t, "kind")}
 		if oneIn(t, 5, "second table") {
 			o.Table = 1
+		}
+		if o.Kind == totals {
+			o.Query.Key = drawQuery(t, c.Key).Key
+			return o
 		}
 		if o.Kind == scan {
 			o.Query = drawQuery(t, c.Key)
@@ -182,6 +196,8 @@ type state interface {
 	// perform performs an operation other than a scan. It returns the result of a get.
 	perform(o op) (v value, found bool)
 	scan(table int, q query, yield func(key string, v value) bool)
+	// totals returns the totals of the rows below key, by name.
+	totals(table int, key string) map[string]understudy.Total
 }
 
 // A trace lists what a program has observed.
@@ -202,6 +218,10 @@ func (tr *trace) run(s state, ops []op, current string) {
 	for _, o := range ops {
 		if o.Kind == scan {
 			tr.runScan(s, o)
+			continue
+		}
+		if o.Kind == totals {
+			tr.add("totals %d %q: %#v", o.Table, o.Query.Key, s.totals(o.Table, o.Query.Key))
 			continue
 		}
 		if o.Key == "" {

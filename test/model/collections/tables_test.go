@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"iter"
 	"math"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -66,16 +67,17 @@ func compare(s *service, program []call) string {
 	return ""
 }
 
-// listAll observes the committed rows, and the entries of an index.
+// listAll observes the committed rows, the entries of an index, and the totals of a sum.
 var listAll = call{ReadOnly: true, Ops: []op{
 	{Kind: scan, Table: 0, Limit: math.MaxInt},
 	{Kind: scan, Table: 1, Limit: math.MaxInt, Query: query{Indexed: true}},
+	{Kind: totals, Table: 0},
 }}
 
 // service runs calls on real tables.
 type service struct {
 	tables  []*understudy.Table[*typepb.Field]
-	indexes [][]*understudy.Index[*typepb.Field] // by table and depth
+	derived [][]derived // by table and depth
 	timer   *understudy.Timer
 
 	unit  *understudytest.Unit
@@ -90,6 +92,28 @@ type service struct {
 	foundRow map[string]bool  // by key, whether the timer has found its row when it last fired
 }
 
+// derived holds the indexes and the sum of one table and depth.
+type derived struct {
+	byFields, computed *understudy.Index[*typepb.Field]
+	sum                *understudy.Sum[string]
+}
+
+func newDerived(table *understudy.Table[*typepb.Field], depth int) derived {
+	type order struct {
+		Name   string
+		Number int32 `sort:"desc"`
+	}
+	return derived{
+		byFields: understudy.NewIndex(table, depth, "name", "-number"),
+		computed: understudy.NewIndexFunc(table, depth, func(_ understudy.Path, f *typepb.Field) (order, bool) {
+			return order{f.Name, f.Number}, isInViews(value{f.Name, f.Number})
+		}),
+		sum: understudy.NewSum(table, depth, func(_ understudy.Path, f *typepb.Field) (string, int64, bool) {
+			return f.Name, int64(f.Number), isInViews(value{f.Name, f.Number})
+		}),
+	}
+}
+
 var serviceDesc = testservice.Describe("collections.Program",
 	testservice.Unary("Write", (*service).handle),
 	testservice.Unary("WriteKeyed", (*service).handle),
@@ -99,16 +123,16 @@ var serviceDesc = testservice.Describe("collections.Program",
 const servicePath = "/collections.Program/"
 
 func newService(t *testing.T) *service {
-	s := &service{timer: understudy.NewTimer("timer"), indexes: make([][]*understudy.Index[*typepb.Field], 2)}
+	s := &service{timer: understudy.NewTimer("timer"), derived: make([][]derived, len(tableNames))}
 	declared := []understudy.Declaration{s.timer.Handle(s.fire)}
 	for i, name := range tableNames {
 		table := understudy.NewTable[*typepb.Field](name)
 		s.tables = append(s.tables, table)
 		declared = append(declared, table)
 		for depth := range maxDepth {
-			index := understudy.NewIndex(table, depth, "name", "-number")
-			s.indexes[i] = append(s.indexes[i], index)
-			declared = append(declared, index)
+			d := newDerived(table, depth)
+			s.derived[i] = append(s.derived[i], d)
+			declared = append(declared, d.byFields, d.computed, d.sum)
 		}
 	}
 
@@ -224,12 +248,16 @@ func (h handler) scan(table int, q query, yield func(string, value) bool) {
 	if q.Reverse {
 		opts = append(opts, understudy.Reverse())
 	}
-	rows := h.tables[table].Scan(h.ctx, understudy.Path(q.Key), opts...)
-	keys := h.tables[table].ScanKeys(h.ctx, understudy.Path(q.Key), opts...)
-	if q.Indexed {
-		depth := len(strings.FieldsFunc(q.Key, func(r rune) bool { return r == '/' }))
-		rows = h.indexes[table][depth].Scan(h.ctx, understudy.Path(q.Key), opts...)
-		keys = h.indexes[table][depth].ScanKeys(h.ctx, understudy.Path(q.Key), opts...)
+	var source list = h.tables[table]
+	if q.Computed {
+		source = h.derivedBelow(table, q.Key).computed
+	} else if q.Indexed {
+		source = h.derivedBelow(table, q.Key).byFields
+	}
+	rows := source.Scan(h.ctx, understudy.Path(q.Key), opts...)
+	keys := source.ScanKeys(h.ctx, understudy.Path(q.Key), opts...)
+	if q.PageSize > 0 {
+		rows = h.readPages(source, q, opts)
 	}
 
 	nextKey, stop := iter.Pull(keys)
@@ -242,4 +270,54 @@ func (h handler) scan(table int, q query, yield func(string, value) bool) {
 			return
 		}
 	}
+}
+
+// A list is a table or an index.
+type list interface {
+	Scan(context.Context, understudy.Path, ...understudy.ScanOption) iter.Seq2[understudy.Path, *typepb.Field]
+	ScanKeys(context.Context, understudy.Path, ...understudy.ScanOption) iter.Seq[understudy.Path]
+	Page(context.Context, understudy.Path, int32, string, ...understudy.ScanOption) ([]*typepb.Field, string)
+}
+
+// readPages reads all pages of q at once. A page has no keys, so it takes those from ScanKeys.
+func (h handler) readPages(
+	source list, q query, opts []understudy.ScanOption,
+) iter.Seq2[understudy.Path, *typepb.Field] {
+	rows, token := source.Page(h.ctx, understudy.Path(q.Key), q.PageSize, "", opts...)
+	for token != "" {
+		var page []*typepb.Field
+		page, token = source.Page(h.ctx, understudy.Path(q.Key), q.PageSize, token, opts...)
+		rows = append(rows, page...)
+	}
+	keys := source.ScanKeys(h.ctx, understudy.Path(q.Key), opts...)
+	count := len(slices.Collect(keys))
+
+	return func(yield func(understudy.Path, *typepb.Field) bool) {
+		if len(rows) != count {
+			yield(understudy.Path(fmt.Sprintf("%d rows in pages, but %d keys", len(rows), count)), new(typepb.Field))
+			return
+		}
+		for key := range keys {
+			if !yield(key, rows[0]) {
+				return
+			}
+			rows = rows[1:]
+		}
+	}
+}
+
+func (h handler) totals(table int, key string) map[string]understudy.Total {
+	sum := h.derivedBelow(table, key).sum
+	byName := map[string]understudy.Total{}
+	for name, total := range sum.Scan(h.ctx, understudy.Path(key)) {
+		byName[name] = total
+		if alone := sum.Get(h.ctx, understudy.Path(key), name); alone != total {
+			byName[name+", according to Get"] = alone
+		}
+	}
+	return byName
+}
+
+func (h handler) derivedBelow(table int, key string) derived {
+	return h.derived[table][len(understudy.SplitKey(understudy.Path(key)))]
 }

@@ -1,0 +1,245 @@
+package tables
+
+import (
+	"bytes"
+	"encoding/binary"
+
+	"github.com/understudy-rpc/understudy/internal/format"
+	"github.com/understudy-rpc/understudy/internal/slot"
+)
+
+// An entryKind is the second byte of an entry's ID, which the index's number leaves free. An index
+// of fields has only the kind rowEntry. The prefix below is that of [index.appendPrefix].
+type entryKind byte
+
+const kindOffset = 1
+
+const (
+	// A rowEntry places a row in the index's order. See [index] for its ID. It stores no value.
+	rowEntry entryKind = iota
+	// A totalEntry holds the total of a group. Its ID is the prefix and the columns.
+	totalEntry
+	// A slotTotalEntry holds what the rows of one slot add to a totalEntry of depth 0. Its ID is
+	// the prefix, the columns and the slot.
+	slotTotalEntry
+	// A resultEntry holds a row's result. Its ID is the index's number, the row's slot and its key.
+	resultEntry
+	// A failureEntry marks a row for which the function has failed. Its ID is the prefix and the
+	// row's key, and its value is empty.
+	failureEntry
+)
+
+// kind returns the kind of an entry.
+func (id rowID) kind() entryKind { return entryKind(id[kindOffset]) }
+
+// scannedKind returns the kind of the entries that a scan of x visits.
+func (x *index) scannedKind() entryKind {
+	if x.isSum() {
+		return totalEntry
+	}
+	return rowEntry
+}
+
+// resultID returns the ID of a row's resultEntry.
+func (x *index) resultID(key string) rowID {
+	b := x.appendNumber(make([]byte, 0, 128), resultEntry)
+	b = binary.BigEndian.AppendUint16(b, uint16(slot.Of(key)))
+	return rowID(append(b, key...))
+}
+
+// entryID returns the ID of the entry to which a row's result leads, or "" if r is nil.
+func (x *index) entryID(key string, r result) rowID {
+	if r == nil {
+		return ""
+	}
+
+	above, _ := ancestor(key, x.Depth) // the row has a result only if it is deep enough
+	b := x.appendPrefix(make([]byte, 0, 128), above)
+	b[kindOffset] = byte(r.kind())
+	b = append(b, r.columns()...)
+	if r.kind() != totalEntry {
+		b = append(b, key...)
+	}
+	return rowID(b)
+}
+
+// computedEntriesOf returns the IDs of the entries to which a row leads in any of the views.
+func (c *Catalog) computedEntriesOf(row rowID, views ...*view) (ids []rowID) {
+	table, key := row.split()
+	for _, x := range c.computed[table] {
+		for _, v := range views {
+			if stored := v.entries.Get(x.resultID(key)); stored != nil {
+				ids = append(ids, x.entryID(key, stored))
+			}
+		}
+	}
+	return ids
+}
+
+// entryFootprint returns what an entry of a computed index costs in the state quota, or 0 if value
+// is nil.
+func (x *index) entryFootprint(id rowID, value []byte) int {
+	switch kind := id.kind(); {
+	case value == nil:
+		return 0
+	case kind == rowEntry: // the value is that of its row
+		return format.RowCost(len(id))
+	case kind == totalEntry && x.Depth == 0:
+		// A move must know the footprint of each slot, so the slots that share this entry pay for
+		// it.
+		return 0
+	case kind == slotTotalEntry:
+		return 2 * format.RowCost(len(id)+len(value))
+	default:
+		return format.RowCost(len(id) + len(value))
+	}
+}
+
+// An entryStore holds the entries that a write changes: those of a view, or those that a
+// transaction sees.
+type entryStore interface {
+	// get returns the value of an entry other than a rowEntry, or nil.
+	get(id rowID) []byte
+	// set replaces the value old. Both values of a rowEntry are those of its row, as in reindex.
+	set(entry record, old []byte)
+}
+
+// updateComputed changes the computed indexes when r, which has the given results, replaces the
+// value old. It returns the change of the footprint.
+func (c *Catalog) updateComputed(entries entryStore, r record, old []byte, results rowResults) (growth int) {
+	table, key := r.id.split()
+	for i, x := range c.computed[table] {
+		u := indexUpdate{index: x, entries: entries, key: key, oldRow: old, newRow: r.value}
+		if r.value == nil {
+			u.replaceResult(nil)
+		} else {
+			u.replaceResult(results[i])
+		}
+		growth += u.growth
+	}
+	return growth
+}
+
+// hasComputed reports whether the table of a row has a computed index.
+func (c *Catalog) hasComputed(id rowID) bool {
+	if len(c.computed) == 0 {
+		return false
+	}
+	table, _ := id.split()
+	return len(c.computed[table]) > 0
+}
+
+// An indexUpdate applies the write of one row to one computed index.
+type indexUpdate struct {
+	index          *index
+	entries        entryStore
+	key            string
+	oldRow, newRow []byte
+	growth         int // of the footprint, so far
+}
+
+// replaceResult undoes the row's stored result, and applies the new one.
+func (u *indexUpdate) replaceResult(is result) {
+	id := u.index.resultID(u.key)
+	was := result(u.entries.get(id))
+	if bytes.Equal(was, is) {
+		// The entries stay as they are, but the watches of a scan must see the row's new value.
+		if is != nil && is.kind() == rowEntry {
+			u.set(u.index.entryID(u.key, is), u.newRow, u.oldRow)
+		}
+		return
+	}
+	u.set(id, is, was)
+
+	from := u.index.entryID(u.key, was)
+	to := u.index.entryID(u.key, is)
+	if from == to { // only the amount differs
+		u.addToTotal(to, u.totalOf(is).minus(u.totalOf(was)))
+		return
+	}
+	if was != nil {
+		u.leave(from, was)
+	}
+	if is != nil {
+		u.join(to, is)
+	}
+}
+
+// leave removes the row from the entry of its former result.
+func (u *indexUpdate) leave(id rowID, was result) {
+	switch id.kind() {
+	case totalEntry:
+		u.addToTotal(id, total{}.minus(u.totalOf(was)))
+	case failureEntry:
+		u.set(id, nil, []byte{})
+	default:
+		u.set(id, nil, u.oldRow)
+	}
+}
+
+// join adds the row to the entry of its new result.
+func (u *indexUpdate) join(id rowID, is result) {
+	switch id.kind() {
+	case totalEntry:
+		u.addToTotal(id, u.totalOf(is))
+	case failureEntry:
+		u.set(id, []byte{}, nil)
+	default:
+		u.set(id, u.newRow, nil)
+	}
+}
+
+// totalOf returns what the row adds to the total of its group.
+func (u *indexUpdate) totalOf(r result) total { return newTotal(slot.Of(u.key), r.amount()) }
+
+// addToTotal changes a group's total and, at depth 0, the part that the row's slot has in it.
+func (u *indexUpdate) addToTotal(group rowID, change total) {
+	add := func(id rowID) {
+		stored := u.entries.get(id)
+		u.set(id, decodeTotal(stored).plus(change).encode(), stored)
+	}
+
+	add(group)
+	if u.index.Depth == 0 {
+		add(slotTotalID(group, slot.Of(u.key)))
+	}
+}
+
+func (u *indexUpdate) set(id rowID, value, old []byte) {
+	u.growth += u.index.entryFootprint(id, value) - u.index.entryFootprint(id, old)
+	u.entries.set(record{id, value}, old)
+}
+
+// viewEntries is the entryStore of a view that nothing observes.
+type viewEntries struct{ *view }
+
+func (v viewEntries) get(id rowID) []byte          { return v.entries.Get(id) }
+func (v viewEntries) set(entry record, old []byte) { v.applyEntry(entry, old) }
+
+// committedEntries is the entryStore of a commit. before is the written row with its former value.
+type committedEntries struct {
+	viewEntries
+	db     *DB
+	before record
+}
+
+func (c *committedEntries) set(entry record, old []byte) {
+	c.db.writeEntry(c.view, entry, old, c.before)
+}
+
+// bufferedEntries is the entryStore of a transaction's overlay. It requires Tx.mu.
+type bufferedEntries struct{ tx *Tx }
+
+func (b bufferedEntries) get(id rowID) []byte {
+	tx := b.tx
+	r := tx.entries.first(tx.db, span{id, id + "\x00"}, false)
+
+	// A move may add or delete the rows of other slots at any time. A buffered total must leave
+	// them out, because it would not follow those changes.
+	if r.value != nil && isTotalOfAllSlots(tx.db.catalog, id) && !tx.entries.hasPut(id) {
+		return tx.db.ownedTotal(nil, id, tx.Owned())
+	}
+	return r.value
+}
+
+func (b bufferedEntries) set(entry record, _ []byte) { b.tx.entries.set(b.tx.db, entry) }

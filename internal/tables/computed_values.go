@@ -1,0 +1,160 @@
+package tables
+
+import (
+	"encoding/binary"
+	"fmt"
+	"math"
+	"reflect"
+	"strings"
+	"time"
+
+	"google.golang.org/protobuf/reflect/protoreflect"
+)
+
+// This file converts between the Go values of a Func and the columns of its index.
+
+var timeType = reflect.TypeFor[time.Time]()
+
+// isTuple reports whether each field of a type is a column. Any other type is a single column.
+func isTuple(t reflect.Type) bool { return t.Kind() == reflect.Struct && t != timeType }
+
+// columnsOfType returns the columns for the values of a Func.
+func columnsOfType(t reflect.Type) ([]column, error) {
+	if !isTuple(t) {
+		c, err := columnOfType(t.String(), t, false)
+		return []column{c}, err
+	}
+
+	var columns []column
+	for field := range t.Fields() {
+		order := field.Tag.Get("sort")
+		switch {
+		case !field.IsExported():
+			return nil, fmt.Errorf("field %s is not exported", field.Name)
+		case order != "" && order != "desc":
+			return nil, fmt.Errorf(`field %s has the sort tag %q; the only one is "desc"`, field.Name, order)
+		}
+
+		c, err := columnOfType(field.Name, field.Type, order == "desc")
+		if err != nil {
+			return nil, fmt.Errorf("field %s: %w", field.Name, err)
+		}
+		columns = append(columns, c)
+	}
+	return columns, nil
+}
+
+// columnOfType returns a column that encodes a Go type like the protobuf type that resembles it.
+func columnOfType(name string, t reflect.Type, descending bool) (column, error) {
+	c := column{name: name, descending: descending}
+	zero := reflect.Zero(t)
+	switch {
+	case t == timeType:
+		c.kind = protoreflect.MessageKind
+		c.typeName = timestamp
+	case zero.CanInt():
+		c.kind = protoreflect.Int64Kind
+		if enum, ok := reflect.TypeAssert[protoreflect.Enum](zero); ok {
+			c.typeName = enum.Descriptor().FullName()
+		}
+	case zero.CanUint():
+		c.kind = protoreflect.Uint64Kind
+	case t.Kind() == reflect.Float32:
+		c.kind = protoreflect.FloatKind
+	case t.Kind() == reflect.Float64:
+		c.kind = protoreflect.DoubleKind
+	case t.Kind() == reflect.Bool:
+		c.kind = protoreflect.BoolKind
+	case t.Kind() == reflect.String, isBytes(zero):
+		c.kind = protoreflect.BytesKind
+	default:
+		return c, fmt.Errorf("type %v is not a number, an enum, a bool, a string, bytes or a time.Time", t)
+	}
+
+	c.missing, _ = c.appendValue(nil, zero.Interface()) // the column suits its own type
+	return c, nil
+}
+
+// Values returns one value for each column: the fields of a struct, or else the argument itself.
+func Values(values any) []any {
+	v := reflect.ValueOf(values)
+	if !v.IsValid() || !isTuple(v.Type()) {
+		return []any{values}
+	}
+
+	var fields []any
+	for _, field := range v.Fields() {
+		if field.CanInterface() { // an index with another field cannot be declared
+			fields = append(fields, field.Interface())
+		}
+	}
+	return fields
+}
+
+// appendValues appends the columns of the values that x.Func has returned.
+func (x *index) appendValues(b []byte, values any) []byte {
+	for i, value := range Values(values) {
+		b, _ = x.columns[i].appendValue(b, value) // the column suits its own type
+	}
+	return b
+}
+
+// decodeValues is the inverse of appendValues. A time is in UTC, and a negative zero is positive.
+func (x *index) decodeValues(encoded string) any {
+	values := reflect.New(x.Func.Type).Elem()
+	for i := range x.columns {
+		c := &x.columns[i]
+		rest := c.skip(encoded)
+		ascending := c.orient([]byte(encoded[:len(encoded)-len(rest)]), 0)
+		encoded = rest
+
+		if isTuple(x.Func.Type) {
+			decodeValue(values.Field(i), ascending)
+		} else {
+			decodeValue(values, ascending)
+		}
+	}
+	return values.Interface()
+}
+
+// decodeValue sets v to the value of an ascending column.
+func decodeValue(v reflect.Value, b []byte) {
+	switch {
+	case v.Type() == timeType:
+		v.Set(reflect.ValueOf(time.Unix(decodeInt(b), decodeInt(b[8:])).UTC()))
+	case v.CanInt():
+		v.SetInt(decodeInt(b))
+	case v.CanUint():
+		v.SetUint(binary.BigEndian.Uint64(b))
+	case v.CanFloat():
+		v.SetFloat(decodeFloat(b))
+	case v.Kind() == reflect.Bool:
+		v.SetBool(binary.BigEndian.Uint64(b) != 0)
+	case v.Kind() == reflect.String:
+		v.SetString(decodeText(b))
+	case v.Kind() == reflect.Slice:
+		v.SetBytes([]byte(decodeText(b)))
+	default: // an array of bytes
+		copy(v.Bytes(), decodeText(b))
+	}
+}
+
+// decodeInt is the inverse of appendInt.
+func decodeInt(b []byte) int64 { return int64(binary.BigEndian.Uint64(b) ^ 1<<63) }
+
+// decodeFloat is the inverse of appendFloat.
+func decodeFloat(b []byte) float64 {
+	switch bits := decodeInt(b); {
+	case bits == math.MinInt64:
+		return math.NaN()
+	case bits < 0:
+		return -math.Float64frombits(uint64(-bits))
+	default:
+		return math.Float64frombits(uint64(bits))
+	}
+}
+
+// decodeText is the inverse of appendText.
+func decodeText(b []byte) string {
+	return strings.ReplaceAll(strings.TrimSuffix(string(b), "\x00\x01"), "\x00\xff", "\x00")
+}
