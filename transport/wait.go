@@ -2,16 +2,14 @@ package transport
 
 import (
 	"context"
+	"errors"
 	"time"
 
-	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
 	"github.com/understudy-rpc/understudy/internal/client"
+	"github.com/understudy-rpc/understudy/internal/wire"
 )
-
-var errWaitInterrupted = status.Error(codes.Unavailable,
-	"understudy: the waiting call had no effect, and this replica is stopping; retry at another replica")
 
 // retryOnChange repeats a call for as long as its handler returns understudy.RetryOnChange and the
 // handler's timeout lasts. err is the result of the first attempt, which has set r.Sleeper.
@@ -21,28 +19,45 @@ var errWaitInterrupted = status.Error(codes.Unavailable,
 func (c *serviceConn) retryOnChange(ctx context.Context, r *request, multiplex bool, err error) error {
 	draining := client.Draining(ctx)
 	for began := time.Now(); r.Sleeper != nil; {
-		r.stats.end(r.muxReply, nil, err)
 		sleeper := r.Sleeper
 		deadline := began.Add(r.Sleeper.Timeout)
-		r.muxReply = nil
-		r.Sleeper = nil
-		r.MaybeExecuted = false
-		r.Woken = true
+		r.prepareRepeat(err)
 		sleeper.Sleep(ctx, deadline, draining)
 		select {
 		case <-ctx.Done():
 			return status.Errorf(status.FromContextError(ctx.Err()).Code(),
 				"understudy: %v while the call was waiting for a change; it had no effect", ctx.Err())
 		case <-draining:
-			return errWaitInterrupted
+			return wire.ErrWaitInterrupted
 		default:
 		}
 		r.MayWait = time.Now().Before(deadline)
-		attempt, stop := c.withDefaultTimeout(ctx)
-		if err = c.callOwner(attempt, r, multiplex); err != nil {
-			err = c.statusOf(attempt, err)
+		err = c.repeat(ctx, r, multiplex)
+
+		// The reply to the last attempt was lost, and the log lacks the handler's error.
+		for !r.MayWait && errors.Is(err, wire.ErrWaitNotLogged) {
+			r.prepareRepeat(err)
+			err = c.repeat(ctx, r, multiplex)
 		}
-		stop()
 	}
 	return err
+}
+
+// prepareRepeat ends an attempt that has had no effect, and has failed with err.
+func (r *request) prepareRepeat(err error) {
+	r.stats.end(r.muxReply, nil, err)
+	r.muxReply = nil
+	r.Sleeper = nil
+	r.MaybeExecuted = false
+	r.Woken = true
+}
+
+// repeat makes another attempt of a waiting call.
+func (c *serviceConn) repeat(ctx context.Context, r *request, multiplex bool) error {
+	attempt, stop := c.withDefaultTimeout(ctx)
+	defer stop()
+	if err := c.callOwner(attempt, r, multiplex); err != nil {
+		return c.statusOf(attempt, err)
+	}
+	return nil
 }

@@ -50,6 +50,10 @@ func IsTemporary(code codes.Code, e Evidence) bool {
 	return e == Rejected
 }
 
+// PromisesNothing reports whether code tells a caller neither that its call was refused, nor that a
+// retry may help. A plain Go error and a panic have such codes.
+func PromisesNothing(code codes.Code) bool { return code == codes.Unknown || code == codes.Internal }
+
 // The schedule on which the outbox resends a call.
 const (
 	minDelay = 50 * time.Millisecond

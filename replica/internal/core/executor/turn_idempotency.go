@@ -147,7 +147,7 @@ func (t *Turn) storeReply() {
 	// These codes promise its caller nothing. A refusal such as FailedPrecondition does, and stays
 	// stored, or a late duplicate could succeed after the task has refunded.
 	code := codes.Code(t.reply.Code())
-	isBug := (code == codes.Unknown || code == codes.Internal) && t.isRepeatable()
+	isBug := retry.PromisesNothing(code) && t.isRepeatable()
 	if isBug && t.idempotent.IsOfTask() && t.protocol >= format.TaskErrorProtocol {
 		return
 	}

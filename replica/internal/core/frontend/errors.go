@@ -61,8 +61,13 @@ func pushBack(m *member.State, err error, setTrailer func(metadata.MD)) error {
 	if m != nil {
 		m.Stats.Rejections[e.Reason].Add(1)
 	}
-	setTrailer(metadata.Pairs(wire.PushbackKey, fmt.Sprint(e.Pushback.Milliseconds())))
+	setTrailer(pushbackTrailer(e))
 	return e.GRPCStatus().Err()
+}
+
+// pushbackTrailer returns the trailer that tells a client how long to wait after e.
+func pushbackTrailer(e *admission.Error) metadata.MD {
+	return metadata.Pairs(wire.PushbackKey, fmt.Sprint(e.Pushback.Milliseconds()))
 }
 
 // RejectTrailer returns a trailer that carries the reason for a rejection.

@@ -54,6 +54,6 @@ func setMetadataOfPanic(rpc context.Context, header, trailer metadata.MD) {
 // passesPanic reports whether a panic of the call's handler reaches its interceptors.
 func (c *call) passesPanic() bool {
 	m := c.invocation.Method
-	isInterceptedRead := m.ReadOnly && c.invocation.PassesPanic
+	isInterceptedRead := m.ReadOnly && c.invocation.IsIntercepted
 	return m.Ordinary || isInterceptedRead
 }

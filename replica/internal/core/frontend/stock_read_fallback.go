@@ -44,7 +44,7 @@ func (c *stockCall) forwardUnverified(req any, info *grpc.UnaryServerInfo) (any,
 	if refused.Load() {
 		return c.serve(c.rpc, atPrimary)
 	}
-	return reply, err
+	return c.conclude(reply, err)
 }
 
 // forwardUnverifiedStream forwards a read-only stream whose interceptors the primary should run.
@@ -57,16 +57,19 @@ func (s *Server) forwardUnverifiedStream(
 ) error {
 	backlog := new(requestBacklog)
 	err := s.interceptStream(srv, ss, info, func(_ any, ss grpc.ServerStream) error {
-		return s.serveStockStream(m, ss, atPrimary, backlog)
+		return s.passStockError(ss, s.serveStockStream(m, ss, atPrimary, backlog))
 	})
 	if !errors.Is(err, errInterceptorsDiffer) || backlog.isDiscarded() {
 		return err
 	}
 
 	handler := func(_ any, ss grpc.ServerStream) error {
-		return s.protect(m, func() error { return s.serveStockStream(m, ss, inPlaceOfPrimary, nil) })
+		err := s.protect(m, func() error { return s.serveStockStream(m, ss, inPlaceOfPrimary, nil) })
+		return s.passStockError(ss, err)
 	}
-	return s.protect(m, func() error { return chain(srv, &repeatedStream{ss, backlog}, info, handler) })
+	return s.guardStockStream(ss, func() error {
+		return s.protect(m, func() error { return chain(srv, &repeatedStream{ss, backlog}, info, handler) })
+	})
 }
 
 // A requestBacklog keeps the requests that a stream's first attempt receives until a primary admits

@@ -48,12 +48,10 @@ func (s *Server) interceptStream(
 			defer s.endArrival(ss.Context())
 			err = s.admitStock(ss.Context(), connectionOf(ss.Context()))
 		}
-		if err == nil {
-			err = handler(srv, ss)
+		if err != nil {
+			return s.passStockError(ss, err)
 		}
-
-		// After a rejection for overload, tell the client how long to wait before a retry.
-		return pushBack(s.member.Load(), err, ss.SetTrailer)
+		return s.guardStockStream(ss, func() error { return handler(srv, ss) })
 	}
 	return handler(srv, ss)
 }
@@ -98,7 +96,7 @@ func (s *Server) decodeBefore(chain grpc.StreamServerInterceptor) grpc.StreamSer
 			if s.forwardsUnverified(ss.Context(), m) {
 				return s.forwardUnverifiedStream(srv, ss, m, info, chain)
 			}
-			return chain(srv, ss, info, handler)
+			return s.guardStockStream(ss, func() error { return chain(srv, ss, info, handler) })
 		}
 		return s.handleStream(srv, ss, m, func(srv any, c grpc.ServerStream) error {
 			return chain(srv, c, info, handler)

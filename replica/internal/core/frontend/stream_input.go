@@ -107,6 +107,13 @@ func (c *serverStream) receive() error {
 // another stream. The client sends both the application's requests and protocol messages, such as
 // flow control credits. RecvMsg returns only the former.
 func (c *serverStream) RecvMsg(v any) error {
+	err := c.recvRequest(v)
+	c.rejection.recordIfAny(err) // an interceptor's wrapper may mask it
+	return err
+}
+
+// recvRequest reads the application's next request into v.
+func (c *serverStream) recvRequest(v any) error {
 	if c.method.ReadOnly {
 		return c.recvReadOnly(v)
 	}

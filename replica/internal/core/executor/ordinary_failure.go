@@ -1,0 +1,144 @@
+package executor
+
+import (
+	"cmp"
+	"context"
+	"sync/atomic"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/internal/retry"
+	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/replica/internal/state/replies"
+)
+
+// The server's interceptors decide what the caller of a failed ordinary handler receives. They may
+// mask a password in the error, or run the handler again. So the run gets no entry, and package
+// frontend orders their result in another turn, through Invocation.InPlace.
+
+// A FailedRun is the error of a run that was discarded because its call has failed.
+type FailedRun struct{ Reply replies.Reply }
+
+func (f *FailedRun) Error() string { return "replica: the handler has failed" }
+
+// IsOneWayCall reports whether no caller awaits the result of a call of m with the given metadata.
+// Each failure of such a call needs an entry, or its sender would take it for a rejection.
+func (m *Method) IsOneWayCall(caller metadata.MD) bool {
+	return m.OneWay || len(caller[wire.MessageKey]) > 0
+}
+
+// isIntercepted reports whether server interceptors await the turn's result. A timer has none.
+func (t *Turn) isIntercepted() bool { return t.live != nil && t.live.IsIntercepted }
+
+// checkFailure runs when the handler has returned. It returns a *FailedRun if the run has failed,
+// and must not be logged as it is.
+func (r *ordinaryRun) checkFailure() error {
+	t := r.t
+	r.reply.Trailer = r.reply.UserTrailer() // a handler cannot exempt its reply from the interceptors
+
+	// A failed table operation fails the call, even if the handler has returned a response.
+	if err := cmp.Or(r.panicError(), t.env.Tx.Err()); err != nil {
+		r.reply.SetError(err)
+		r.reply.Sanitize(t.method.Name) // the error may quote a key
+	}
+	if r.reply.Status == nil || t.wake != nil {
+		return nil
+	}
+
+	// A call that waits for a change must get its entry, which is its rank, before it frees its
+	// keys. A later call could otherwise take what it waits for. A call from an outbox never waits.
+	if r.reply.WaitMs > 0 && !t.isMessage {
+		if t.isIntercepted() {
+			r.hideWaitError()
+		}
+		return nil
+	}
+
+	// Without interceptors the result is known already, so this turn can log it.
+	needsEntry := !retry.PromisesNothing(codes.Code(r.reply.Code())) || t.method.IsOneWayCall(t.caller)
+	if needsEntry && !t.isIntercepted() {
+		return nil
+	}
+	return &FailedRun{r.reply}
+}
+
+// hideWaitError keeps the error of RetryOnChange out of the log. Only LiveReply has it.
+func (r *ordinaryRun) hideWaitError() {
+	r.waiting = new(r.reply)
+	r.reply = replies.Reply{}
+	r.setOwnError(wire.ErrWaitNotLogged)
+	r.reply.WaitMs = r.waiting.WaitMs
+}
+
+// LiveReply returns the reply for the attempt that has run the turn, if its logged reply asks the
+// call to wait for a change.
+func (t *Turn) LiveReply() *replies.Reply {
+	if t.run == nil || t.run.waiting == nil {
+		return t.reply
+	}
+	live := t.run.waiting
+	live.OrderNum = t.reply.OrderNum
+	live.Retryable = retry.IsTemporary(codes.Code(live.Code()), retry.RolledBack)
+	return live
+}
+
+// failAfterTimeout returns the FailedRun of a handler whose context has ended, for example because
+// an interceptor has set a timeout. The handler has then lost its keys, and may have seen
+// inconsistent rows. So its own error counts only if it reports the end of the context.
+func (r *ordinaryRun) failAfterTimeout() error {
+	failed := &FailedRun{r.reply}
+	failed.Reply.WaitMs = 0
+
+	switch code := codes.Code(r.reply.Code()); {
+	case code == codes.DeadlineExceeded, code == codes.Canceled:
+	case r.ctx.rpc.Err() != nil:
+		failed.Reply.SetError(r.ctx.rpc.Err())
+	default:
+		failed.Reply.SetError(errHandlerTimeout(r.t.method.Name))
+	}
+	return failed
+}
+
+// setOwnError fails the run with an error of the library, which is logged before the interceptors
+// see it. They must not change it: if they made a refusal of a full quota, no idempotency key would
+// store that refusal, and a late duplicate could succeed.
+func (r *ordinaryRun) setOwnError(err error) {
+	r.reply.SetError(err)
+	if r.t.isIntercepted() {
+		r.reply.MarkFinal()
+	}
+}
+
+// interceptOnce calls an ordinary handler through the replicated interceptors. It fails the call if
+// they run the handler twice, or hide its failure. They share the handler's transaction, so they
+// would commit two runs, or a failed one.
+func (m *Method) interceptOnce(
+	ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler,
+) (any, error) {
+	var runs struct{ begun, succeeded atomic.Int32 } // an interceptor may use several goroutines
+	reply, err := m.interceptor(ctx, req, info, func(ctx context.Context, req any) (any, error) {
+		if runs.begun.Add(1) > 1 {
+			return nil, errRunReused(m.Name)
+		}
+		reply, err := handler(ctx, req)
+		if err == nil {
+			runs.succeeded.Add(1)
+		}
+		return reply, err
+	})
+
+	begun := runs.begun.Load()
+	hidesFailure := err == nil && runs.succeeded.Load() < begun
+	if begun > 1 || hidesFailure {
+		return nil, errRunReused(m.Name)
+	}
+	return reply, err
+}
+
+func errRunReused(method string) error {
+	return status.Errorf(codes.Internal, "understudy: a replicated interceptor has called the handler of %s twice, "+
+		"or has hidden its error, so nothing was committed; make it a server interceptor", method)
+}

@@ -1,0 +1,156 @@
+package frontend
+
+import (
+	"errors"
+	"slices"
+	"sync/atomic"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/internal/wire"
+	"github.com/understudy-rpc/understudy/replica/internal/admission"
+	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/core/member"
+	"github.com/understudy-rpc/understudy/replica/internal/forward"
+	"github.com/understudy-rpc/understudy/replica/internal/state/replies"
+)
+
+// A rejection is an error of the library that tells a client to retry: at another primary, at
+// another shard, or later. The server's interceptors see it, but the client receives it whatever
+// they return. An interceptor that masks errors would otherwise fail calls in every graceful stop.
+
+// rejectionIn returns the rejection that err is or wraps, or nil. It omits the wrappers, whose text
+// an interceptor may want to mask.
+func rejectionIn(err error) error {
+	if err == nil {
+		return nil
+	}
+	if rejected, ok := errors.AsType[*member.RejectedError](err); ok {
+		return rejected
+	}
+	if shed, ok := errors.AsType[*admission.Error](err); ok {
+		return shed
+	}
+	if failure, ok := errors.AsType[forward.Failure](err); ok {
+		return failure
+	}
+	if errors.Is(err, executor.ErrOverShare) {
+		return executor.ErrOverShare
+	}
+	return nil
+}
+
+// rejectionOf returns the rejection that reply has in place of a handler's result, or nil.
+func rejectionOf(reply *replies.Reply) error {
+	switch {
+	case reply.Moved:
+		return reply.Err()
+	case reply.Cause != nil:
+		return rejectionIn(reply.Cause)
+	}
+	return rejectionIn(reply.Err())
+}
+
+// markShedding returns err, which has ended a forwarded call, as a rejection if the primary has
+// shed the call. The ErrorInfo alone does not show that, because a handler may return the error of
+// another group.
+func markShedding(err error, trailer metadata.MD) error {
+	hasPushback := slices.ContainsFunc(trailer[wire.PushbackKey], func(ms string) bool { return ms != "-1" })
+	if hasPushback && admission.HasInfo(err) {
+		return forward.Failure{Status: status.Convert(err)}
+	}
+	return err
+}
+
+// errorForInterceptors returns the error of reply as the server's interceptors receive it, or nil.
+// That is the handler's own Go error, if that is still known and reveals no reserved field.
+func errorForInterceptors(m *executor.Method, reply *replies.Reply) error {
+	redacted := m.RedactReply(reply)
+	if reply.Cause != nil && redacted == reply {
+		return reply.Cause
+	}
+	return asPlainError(redacted.Err())
+}
+
+// asPlainError undoes the conversion of a plain Go error to a status, as far as that is possible.
+// Many interceptors mask only plain errors, and would let the status pass. err may be nil.
+func asPlainError(err error) error {
+	s, isStatus := status.FromError(err)
+	if isStatus && s.Code() == codes.Unknown && len(s.Details()) == 0 {
+		return errors.New(s.Message())
+	}
+	return err
+}
+
+// A lastRejection holds a rejection while the interceptors that may mask it return. It is safe for
+// concurrent use.
+type lastRejection struct{ err atomic.Pointer[error] }
+
+// load returns the rejection, or nil.
+func (l *lastRejection) load() error {
+	if err := l.err.Load(); err != nil {
+		return *err
+	}
+	return nil
+}
+
+// store replaces the rejection with another, which may be nil.
+func (l *lastRejection) store(rejection error) {
+	if rejection == nil {
+		l.err.Store(nil)
+		return
+	}
+	l.err.Store(new(rejection))
+}
+
+// record stores the rejection in err, and reports whether there is one. Any other result removes an
+// earlier rejection, because an interceptor has then retried.
+func (l *lastRejection) record(err error) bool {
+	rejection := rejectionIn(err)
+	l.store(rejection)
+	return rejection != nil
+}
+
+// recordIfAny is like record, but keeps an earlier rejection, of which err may be the masked form.
+func (l *lastRejection) recordIfAny(err error) {
+	if rejection := rejectionIn(err); rejection != nil {
+		l.store(rejection)
+	}
+}
+
+// guardStockStream calls run, which passes a stock client's stream through this replica's
+// interceptors. It returns their error, or the rejection that passStockError has given them. Calls
+// may nest.
+//
+// The rejection is not in the context, because a wrapped stream would look like the work of an
+// interceptor. As in endArrival, the Done channel of the original context identifies the RPC.
+func (s *Server) guardStockStream(ss grpc.ServerStream, run func() error) error {
+	rpc := originalContext(ss.Context()).Done()
+	last, isNested := s.rejections.LoadOrStore(rpc, new(lastRejection))
+	if !isNested {
+		defer s.rejections.Delete(rpc)
+	}
+
+	err := run()
+	if rejection := last.(*lastRejection).load(); rejection != nil {
+		return rejection
+	}
+	return err
+}
+
+// passStockError returns err, which has ended a stock client's stream, as this replica's
+// interceptors receive it. After shedding, it tells the client how long to wait before a retry.
+func (s *Server) passStockError(ss grpc.ServerStream, err error) error {
+	rejection := pushBack(s.member.Load(), rejectionIn(err), ss.SetTrailer)
+	if last, ok := s.rejections.Load(originalContext(ss.Context()).Done()); ok {
+		last.(*lastRejection).store(rejection)
+	}
+
+	if rejection != nil {
+		return rejection
+	}
+	return asPlainError(err)
+}
