@@ -142,6 +142,7 @@ func (to *callee) RouteOneWay(call *pb.OneWayCall) turn.Route {
 	r := &outboxRoute{c: to.c.serviceConn, keylessGroup: cmp.Or(call.GetGroup(), to.c.home.name),
 		destination: newDestination(call.GetMethod(), nil)}
 	r.message = call.GetMessage()
+	r.needsLane = true
 	return r
 }
 

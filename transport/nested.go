@@ -80,7 +80,8 @@ func (g *groupCall) Plan(ctx context.Context, info turn.EffectInfo) (p turn.Plan
 	c.startGroups() // reads the groups' IDs, for the cycle check
 
 	// The method's options name the key that selects the shard.
-	if c.isSharded() && !c.cfg.isUnreplicated(g.method) && !c.hasMethodOptions() {
+	lacksOptions := c.isSharded() && !c.cfg.isUnreplicated(g.method) && !c.hasMethodOptions()
+	if lacksOptions && !g.isRoutedLater() {
 		if err := g.whenConnected(ctx, c.awaitMethods); err != nil {
 			return p, err
 		}
@@ -102,6 +103,17 @@ func (g *groupCall) Plan(ctx context.Context, info turn.EffectInfo) (p turn.Plan
 		p.NeedsTicket = true
 	}
 	return p, c.checkChain(newChain(g.ctx, info.ID, g.to), g.method)
+}
+
+// isRoutedLater reports whether the call enters the outbox although no shard has sent its options.
+// This program's descriptor must declare it one-way and keyed. The outbox finds its shard later, so
+// the handler need not wait, for example while all shards are down.
+func (g *groupCall) isRoutedLater() bool {
+	if !wire.OneWay(g.method) || scopeOf(g.opts) != "" || g.to.c.hasMethodOptions() {
+		return false
+	}
+	o, err := options.ResolveKey(g.method, nil, nil)
+	return err == nil && o.IsKeyed()
 }
 
 // Route implements turn.NestedCall.
@@ -228,7 +240,9 @@ func (g *groupCall) toOneWay(ctx context.Context, id string) (*pb.OneWayCall, er
 		return nil, err
 	}
 	call := &pb.OneWayCall{Target: g.to.name, Method: g.method, Message: r.Message, Metadata: wire.MetadataToProto(md)}
-	if c := g.to.c.serviceConn; c.isSharded() || scopeOf(g.opts) != "" {
+	c := g.to.c.serviceConn
+	hasChoice := c.isSharded() || scopeOf(g.opts) != ""
+	if hasChoice && !g.isRoutedLater() {
 		d := newDestination(g.method, g.opts)
 		d.message = r.Message
 		to, err := d.locate(ctx, c) // does not wait, because Plan has the method's options

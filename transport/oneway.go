@@ -152,6 +152,7 @@ func (c *serviceConn) prepareOneWay(ctx context.Context, call *client.OneWay, r 
 	defer stop()
 	d := newDestination(r.Method, r.opts)
 	d.message = r.Message
+	d.needsLane = true
 	if err := d.resolve(limited, c); err != nil {
 		return err
 	}
