@@ -185,7 +185,7 @@ func (e *election) Problem(ctx context.Context) error {
 }
 
 // ProbeWrite returns why the store would refuse a write of the record, or nil if it would accept
-// one. It changes nothing. ok is false if the Backend cannot tell, as after a timeout.
+// one. It changes nothing. ok is false if the Backend cannot tell, as when it cannot read either.
 func (e *election) ProbeWrite(ctx context.Context) (ok bool, refusal error) {
 	if p, canProbe := e.backend.(interface {
 		ProbeWrite(context.Context) (bool, error)

@@ -13,10 +13,11 @@ import (
 )
 
 // Status implements pb.AdminServer.
-func (s *server) Status(_ context.Context, req *pb.StatusRequest) (*pb.StatusResponse, error) {
+func (s *server) Status(ctx context.Context, req *pb.StatusRequest) (*pb.StatusResponse, error) {
 	if err := s.checkGroup(req.GetGroup()); err != nil {
 		return nil, err
 	}
+	s.node.RefreshWriteProbe(ctx)
 	resp := &pb.StatusResponse{Replica: new(pb.ReplicaStatus), Record: encodeRecord(s.node.Record())}
 	protostruct.Encode(resp.Replica, s.status())
 	return resp, nil

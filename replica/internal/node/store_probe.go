@@ -5,35 +5,104 @@ import (
 	"time"
 )
 
-// A store that is full, or has revoked the right to write, still serves the reads that renew the
-// primary lease. The group would seem healthy until it needs an election or an eviction.
+// A store that is full or corrupt, or that denies the right to write, still serves the reads that
+// renew the primary lease. The group would seem healthy until it needs an election or an eviction.
 const (
 	// writeProbeInterval is long, because each probe passes through the store's log.
 	writeProbeInterval = time.Minute
-	// writeProbeRetry applies until a probe succeeds, and is also the timeout of each.
-	writeProbeRetry = 5 * time.Second
+	// minWriteProbeInterval applies until a probe succeeds, and limits the probes that requests for
+	// the status cause. It is also the timeout of each attempt.
+	minWriteProbeInterval = 5 * time.Second
+	// writeProbeWaitTimeout limits how long a request for the status waits for a probe.
+	writeProbeWaitTimeout = time.Second
 )
+
+// A writeProber is a store that can tell whether it would accept the group's writes.
+type writeProber interface {
+	// ProbeWrite reads, and then tries a write that changes nothing. It returns the write's error
+	// as refusal. ok is false if the store cannot tell, as when the read has failed.
+	ProbeWrite(context.Context) (ok bool, refusal error)
+}
+
+// probeWrites is like store.ProbeWrite, but reports only a refusal that occurs twice in a row. The
+// store's leader may have failed between the first read and its write.
+func probeWrites(ctx context.Context, store writeProber) (ok bool, refusal error) {
+	attempt := func() (ok bool, refusal error) {
+		ctx, cancel := context.WithTimeout(ctx, minWriteProbeInterval)
+		defer cancel()
+		return store.ProbeWrite(ctx)
+	}
+
+	ok, refusal = attempt()
+	if refusal != nil {
+		ok, refusal = attempt()
+	}
+	return ok && ctx.Err() == nil, refusal
+}
+
+// A dueProbe is the next probe of the store, which may be requested early.
+type dueProbe struct {
+	request func()          // starts it now; it may be called repeatedly
+	done    <-chan struct{} // closed once its result is in the status
+}
 
 // writeProbeLoop checks that the store accepts the group's writes, if it has a way to tell.
 func (in *incarnation) writeProbeLoop() {
-	store, canProbe := in.n.config.Store.(interface {
-		ProbeWrite(context.Context) (ok bool, refusal error)
-	})
+	store, canProbe := in.n.config.Store.(writeProber)
 	if !canProbe {
 		return
 	}
 
-	for delay := writeProbeRetry; in.pause(delay) == nil; {
-		ctx, cancel := context.WithTimeout(in.ctx, writeProbeRetry)
-		ok, refusal := store.ProbeWrite(ctx)
-		cancel()
-		if ok {
-			in.m.RecordStoreRefusal(refusal)
+	// After a failed probe nobody can request the next one, or each status would be slow throughout
+	// an outage.
+	isWritable := in.probeWhenDue(store, minWriteProbeInterval)
+	for in.pause(minWriteProbeInterval) == nil {
+		if isWritable {
+			isWritable = in.probeWhenDue(store, writeProbeInterval-minWriteProbeInterval)
+		} else {
+			isWritable = in.probeStore(store)
 		}
+	}
+}
 
-		delay = writeProbeRetry
-		if ok && refusal == nil {
-			delay = writeProbeInterval
-		}
+// probeWhenDue calls probeStore after delay, or as soon as RefreshWriteProbe asks for it.
+func (in *incarnation) probeWhenDue(store writeProber, delay time.Duration) (isWritable bool) {
+	wait, request := context.WithTimeout(in.ctx, delay)
+	defer request()
+	done := make(chan struct{})
+	defer close(done)
+	in.dueProbe.Store(&dueProbe{request, done})
+	defer in.dueProbe.Store(nil)
+
+	<-wait.Done()
+	return in.ctx.Err() == nil && in.probeStore(store)
+}
+
+// probeStore records whether the store refuses writes, and reports whether it has accepted one.
+func (in *incarnation) probeStore(store writeProber) (isWritable bool) {
+	ok, refusal := probeWrites(in.ctx, store)
+	if ok {
+		in.m.RecordStoreRefusal(refusal)
+	}
+	return ok && refusal == nil
+}
+
+// RefreshWriteProbe probes the store now, unless the last probe is recent or has failed. It waits
+// briefly for the result, so that an operator does not restart a replica on an outdated one.
+func (n *Node) RefreshWriteProbe(ctx context.Context) {
+	in := n.current()
+	if in == nil {
+		return
+	}
+	probe := in.dueProbe.Load()
+	if probe == nil {
+		return
+	}
+
+	probe.request()
+	select {
+	case <-probe.done:
+	case <-time.After(writeProbeWaitTimeout):
+	case <-ctx.Done():
 	}
 }
