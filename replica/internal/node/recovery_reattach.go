@@ -105,12 +105,10 @@ func (r *reattachment) run(ctx context.Context) error {
 // mayHaveServedAlone reports whether the replicas named in without may have sent calls or run tasks
 // that the others do not know of. members are those that the old store could elect.
 //
-// At every level, a call leaves only once floor replicas have its entry. One of them must have been
-// a member, and the others may have joined it since.
-func mayHaveServedAlone(without []string, members []election.Member, floor int) bool {
-	isExcluded := func(m election.Member) bool { return slices.Contains(without, m.Name) }
-	names := slices.Compact(slices.Sorted(slices.Values(without)))
-	return len(names) >= floor && slices.ContainsFunc(members, isExcluded)
+// One member suffices whatever the floor, because an operator may have lowered that in the old
+// store, after the remaining replicas last read it.
+func mayHaveServedAlone(without []string, members []election.Member) bool {
+	return slices.ContainsFunc(members, func(m election.Member) bool { return slices.Contains(without, m.Name) })
 }
 
 // recordLoss makes the numbers of topics jump if the operator has excluded replicas, which may have
@@ -176,7 +174,7 @@ func (r *reattachment) poll(ctx context.Context, generation int64) (previous int
 	if err != nil {
 		return 0, err
 	}
-	r.claim.CallsLost = mayHaveServedAlone(r.without, members, view.Group.Floor())
+	r.claim.CallsLost = mayHaveServedAlone(r.without, members)
 
 	// No response may contradict the record that this replica is about to write.
 	for _, resp := range responses {
