@@ -37,13 +37,16 @@ type deployment struct {
 	disks        []*fakedisk.Disk        // of the replicas of shop
 	client       *grpc.ClientConn        // has begun the work
 	dialed       int
+	checkoutPaid context.Context // done once the provider has received a payment of Checkout
 }
 
 func host(i int) string { return fmt.Sprint("shop-replica", i) }
 
 func deploy(t *testing.T, w way, hasShards, isOrdinary bool) *deployment {
 	d := &deployment{t: t, way: w, disks: make([]*fakedisk.Disk, cmp.Or(w.replicas, 3)),
-		world: &world{isOrdinary: isOrdinary, resumed: make(chan struct{}), payments: map[string]map[string]bool{}}}
+		world: &world{isOrdinary: isOrdinary, resumed: make(chan struct{}), checkoutAnswered: make(chan struct{}),
+			payments: map[string]map[string]bool{}}}
+	d.checkoutPaid, d.reportCheckout = context.WithCancel(context.Background())
 	for i := range d.disks {
 		d.loseDisk(i)
 		t.Cleanup(func() { d.disks[i].Crash() })
@@ -53,7 +56,7 @@ func deploy(t *testing.T, w way, hasShards, isOrdinary bool) *deployment {
 	if os.Getenv("UNDERSTUDY_LOG") != "" {
 		opts = append(opts, understudytest.Logger(slog.New(slog.NewTextHandler(t.Output(), nil))))
 	}
-	release := understudytest.Calling(d.release)
+	release := d.release(original)
 	d.ledger = release.Start(t, 1, append(opts, understudytest.Name("ledger"))...)
 	d.shop = release.Start(t, len(d.disks), append(opts, understudytest.Name("shop"), understudytest.Beside(d.ledger),
 		understudytest.EachReplica(d.optionsOf))...)
@@ -67,6 +70,10 @@ func deploy(t *testing.T, w way, hasShards, isOrdinary bool) *deployment {
 		}
 		d.far.TakeKeys(keys...)
 	}
+
+	if w.backupVersion != original {
+		d.upgrade(w.backupVersion, 1, 2)
+	}
 	return d
 }
 
@@ -76,6 +83,9 @@ func (d *deployment) optionsOf(name string) []replica.Option {
 			continue
 		}
 		opts := []replica.Option{replica.WithJournal(disk.Open()), replica.WithFailureTimeout(time.Second)}
+		if d.way.isPassive && i > 0 {
+			opts = append(opts, replica.WithPassive(replica.Warm))
+		}
 		if d.way.hasQuorum {
 			opts = append(opts, replica.WithQuorumCommit())
 		}

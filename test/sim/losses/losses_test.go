@@ -95,13 +95,16 @@ type way struct {
 	replicas   int  // 3 unless it is set
 	isInMemory bool // the replicas have no journals
 	hasQuorum  bool // the group uses quorum commit
-	// isExact is set if no call of a lost entry can have left. The work then first runs after the
-	// recovery, and none of it may be held back.
+	isPassive  bool // the backups are warm
+	// backupVersion is the release that the backups run when the work begins.
+	backupVersion string
+	// isExact is set if the group knows exactly which work has run, as when no call of a lost entry
+	// can have left. None may be held back then.
 	isExact bool
 	// restoresAll is set if every shard returns to the same moment.
 	restoresAll bool
 	// lose is called just before the work is due. It lets the work run, and then returns the group
-	// to the moment of its call.
+	// to the moment of its call, or to a state that has the work under other keys.
 	lose func(*deployment)
 }
 
@@ -120,6 +123,17 @@ var ways = []way{
 		lose: (*deployment).reattachWithoutSuccessor},
 	{name: "reattach at a cut-off backup", lose: (*deployment).reattachAtCutOffBackup},
 	{name: "reattach, restart and force", hasQuorum: true, lose: (*deployment).reattachAndRestart},
+	{name: "reattach after a lowered floor", lose: (*deployment).reattachAfterLoweredFloor},
+	{name: "promote by force", backupVersion: renamesAll, lose: (*deployment).promoteByForce},
+	{name: "promote with an unfinished call", isInMemory: true, backupVersion: auditsCheckout,
+		lose: (*deployment).promoteSurvivor},
+	{name: "promote a passive backup", isPassive: true, backupVersion: renamesAll, lose: (*deployment).promotePassive},
+	{name: "promote after a replay", lose: (*deployment).promoteAfterReplay},
+	{name: "promote during a restore", lose: (*deployment).promoteDuringRestore},
+	{name: "accept a replay", lose: (*deployment).acceptReplay},
+	{name: "skip a call", lose: (*deployment).skipCall},
+	{name: "upgrade with paused clients", backupVersion: renamesAll, isExact: true,
+		lose: (*deployment).upgradeWithPausedClients},
 	{name: "without two, by default", isExact: true, lose: (*deployment).forceWithoutTwo},
 	{name: "copy the only directory", replicas: 1, isExact: true, lose: (*deployment).copyDirectory},
 }
@@ -159,6 +173,9 @@ func loseAndCheck(d *deployment) {
 	for _, k := range kinds {
 		d.check(k)
 	}
+	if n := d.paid(checkout); n > 1 {
+		d.t.Errorf("one checkout has made %d payments", n)
+	}
 
 	// An operator's retry would execute a call twice if it were a dead letter after its execution.
 	isStep := func(letter string) bool { return letter == methods+"StepOneWay" }
@@ -171,7 +188,7 @@ func loseAndCheck(d *deployment) {
 	if got := d.outcome(freshWork); got != (outcome{1, 1, 1, 1}) {
 		d.t.Errorf("work after the recovery has the outcome %+v", got)
 	}
-	if len(d.disks) > 1 {
+	if len(d.disks) > 1 && !d.way.isPassive {
 		d.must(d.shop.Compare())
 	}
 }

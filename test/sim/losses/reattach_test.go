@@ -36,6 +36,28 @@ func (d *deployment) reattachWithoutPrimary() {
 	d.startEmpty(0)
 }
 
+// reattachAfterLoweredFloor continues with two backups that still know a floor of 2. Their primary
+// has served alone meanwhile.
+func (d *deployment) reattachAfterLoweredFloor() {
+	backups := []int{1, 2}
+	for _, i := range backups {
+		d.shop.Link(i).Partition()
+		d.isolate(i)
+	}
+	d.must(d.shop.Store().Client(d.shop.Group()).Configure(d.t.Context(), d.shop.View(), record.MinInSync(1)))
+	time.Sleep(5 * time.Second)
+	d.runWork()
+	d.crash(0)
+	d.loseRecord()
+
+	for _, i := range backups {
+		d.shop.Link(i).Heal()
+		d.heal(i)
+	}
+	d.must(d.reattach(1, 0))
+	d.startEmpty(0)
+}
+
 // loseSuccessors cuts off the first replicas of the shop, lets the others succeed them and run the
 // work, and then loses those together with the record. Both sides have run the work that became due
 // before the old primary's lease expired.
@@ -104,8 +126,8 @@ func (d *deployment) reattachAndRestart() {
 	d.startEmpty(1, 2)
 }
 
-// One replica of three cannot have served alone.
-func TestReattachWithoutOneOfThreeHoldsNothingBack(t *testing.T) {
+// The survivors cannot know whether the lost replica has served alone, even if it is one of three.
+func TestReattachWithoutOneOfThreeHoldsBackWork(t *testing.T) {
 	t.Parallel()
 	for dead, role := range []string{"primary", "backup"} {
 		t.Run(role, func(t *testing.T) {
@@ -117,18 +139,18 @@ func TestReattachWithoutOneOfThreeHoldsNothingBack(t *testing.T) {
 				d.crash(dead)
 				d.runWork()
 				d.must(d.reattach(1-dead, dead))
-				if d.shop.View().Group.Forced {
-					t.Error("the record marks a forced recovery")
-				}
 				d.startEmpty(dead)
-				d.hastenTasks()
+				d.adopt()
 				time.Sleep(40 * time.Second)
 
-				if letters := d.deadLetters(); len(letters) > 0 {
-					t.Errorf("the group has held back %q", letters)
+				if len(d.deadLetters()) == 0 {
+					t.Error("the group has held nothing back")
 				}
 				for _, k := range kinds {
-					d.check(k) // this also needs the slots, which nobody has adopted
+					got := d.outcome(k)
+					if max(got.steps, got.payments, got.posts, got.ownPosts) > 1 {
+						t.Errorf("%s: got %+v, want nothing twice", k.name, got)
+					}
 				}
 			})
 		})

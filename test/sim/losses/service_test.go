@@ -48,11 +48,23 @@ var serviceDesc = testservice.Describe("losses.Service",
 	testservice.Unary("StepAtPrimary", (*service).serveStepAtPrimary).Key("value"),
 	testservice.Unary("StepOneWay", (*service).serveStep).OneWay().Key("value"),
 	testservice.Unary("StepWithReference", (*service).serveStepWithReference).Key("value"),
+	testservice.Unary("Checkout", (*service).checkout).Key("value"),
+	testservice.Unary("NextSeries", (*service).nextSeries).Key("value"),
 	testservice.Unary("PostAndWait", (*service).postAndWait).Key("value"),
 	testservice.Unary("Add", (*service).add).Key("value"),
 	testservice.Unary("Post", (*service).add).OneWay().Key("value"),
 	testservice.Unary("Get", (*service).get).ReadOnly().Key("value"),
 	testservice.Streaming[*service, *text, *empty]("Watch", false, true, (*service).watch).Key("value"))
+
+// The versions of the shop's releases.
+const (
+	original = ""
+	// renamesAll gives every payment another key, and renamesCheckout only that of Checkout.
+	renamesAll      = "renames all"
+	renamesCheckout = "renames checkout"
+	// auditsCheckout is like renamesAll, but Checkout has one more side effect.
+	auditsCheckout = "audits checkout"
+)
 
 // A world is what lies outside the replicas, and therefore survives their loss.
 type world struct {
@@ -60,19 +72,35 @@ type world struct {
 	dueAt      time.Time     // of the timers, and of the end of the stream
 	resumed    chan struct{} // closed at dueAt
 
+	reportCheckout   func()        // called when the provider receives a payment of Checkout
+	checkoutAnswered chan struct{} // the provider answers such payments once this is closed
+
 	mu       sync.Mutex
 	payments map[string]map[string]bool // the idempotency keys that the provider has seen, by kind
+	// crashProcess, if not nil, ends a process that executes NextSeries. It does not return.
+	crashProcess func(host string)
 }
 
 // pay is the function run of the task payment.
-func (w *world) pay(_ context.Context, idempotencyKey string, kind *text) (*empty, error) {
+func (w *world) pay(ctx context.Context, idempotencyKey string, kind *text) (*empty, error) {
 	w.mu.Lock()
-	defer w.mu.Unlock()
 	if w.payments[kind.Value] == nil {
 		w.payments[kind.Value] = map[string]bool{}
 	}
 	w.payments[kind.Value][idempotencyKey] = true
-	return new(empty), nil
+	w.mu.Unlock()
+
+	if kind.Value != checkout {
+		return new(empty), nil
+	}
+
+	w.reportCheckout()
+	select {
+	case <-w.checkoutAnswered:
+		return new(empty), nil
+	case <-ctx.Done():
+		return nil, ctx.Err()
+	}
 }
 
 func (w *world) paid(kind string) int64 {
@@ -105,11 +133,16 @@ func (w *world) placeOrder(ctx context.Context, _ string, kind *text) (*empty, e
 // A service is one process of the shop or of the ledger.
 type service struct {
 	*world
-	self, ledger *grpc.ClientConn
+	host, version string
+	self, ledger  *grpc.ClientConn
 }
 
-func (w *world) release(p *understudytest.Process) understudytest.Release {
-	s := &service{world: w, self: p.Dial("shop"), ledger: p.Dial("ledger")}
+func (w *world) release(version string) understudytest.Release {
+	return understudytest.Calling(func(p *understudytest.Process) understudytest.Release { return w.build(version, p) })
+}
+
+func (w *world) build(version string, p *understudytest.Process) understudytest.Release {
+	s := &service{world: w, host: p.Host, version: version, self: p.Dial("shop"), ledger: p.Dial("ledger")}
 	step := func(ctx context.Context, key understudy.Path) error { return s.step(ctx, string(key), w.isOrdinary) }
 	done := func(ctx context.Context, _ understudy.Path, kind *text, _ *empty) error {
 		return step(ctx, understudy.Path(kind.Value))
@@ -124,9 +157,11 @@ func (w *world) release(p *understudytest.Process) understudytest.Release {
 		replica.WithPrimaryOnly(methods + "StepAtPrimary")}
 	if w.isOrdinary {
 		options = append(options, replica.WithOrdinaryHandlers(),
-			replica.WithDeterministic("nested", "reference", methods+"PostAndWait", methods+"StepWithReference"))
+			replica.WithDeterministic("nested", "reference", methods+"PostAndWait", methods+"StepWithReference",
+				methods+"Checkout", methods+"NextSeries"))
 	}
 	return understudytest.Release{
+		Version:  version,
 		Register: func(r grpc.ServiceRegistrar) { r.RegisterService(&serviceDesc, s) },
 		Options:  options,
 		Tables: []understudy.Declaration{counts, payment.Handle(w.pay, nil), order.Handle(w.placeOrder, done),
@@ -142,6 +177,15 @@ func call(ctx context.Context, conn *grpc.ClientConn, method, key string) error 
 // farKey returns the key of a kind's row in the other shard, if there is one.
 func farKey(kind string) string { return "far " + kind }
 
+// paymentKey returns the key under which this release pays for a kind of work.
+func (s *service) paymentKey(kind string, reference any) understudy.Path {
+	keepsKey := s.version == original || (s.version == renamesCheckout && kind != checkout)
+	if keepsKey {
+		return understudy.Key(kind, reference)
+	}
+	return understudy.Key(kind, "renamed", reference)
+}
+
 // step is the first step of most kinds of work. It counts itself, pays under a random key, and
 // posts. A handler that only the primary runs draws its key without the library.
 func (s *service) step(ctx context.Context, kind string, isAtPrimary bool) error {
@@ -151,7 +195,7 @@ func (s *service) step(ctx context.Context, kind string, isAtPrimary bool) error
 	if isAtPrimary {
 		payment.Start(ctx, understudy.Key(kind, crand.Text()), wrapperspb.String(kind))
 	} else {
-		payment.Start(ctx, understudy.Key(kind, understudy.Rand(ctx).Uint64()), wrapperspb.String(kind))
+		payment.Start(ctx, s.paymentKey(kind, understudy.Rand(ctx).Uint64()), wrapperspb.String(kind))
 	}
 	return s.post(ctx, kind)
 }
@@ -168,12 +212,48 @@ func (s *service) stepWithReference(ctx context.Context, key understudy.Path) er
 	if err != nil {
 		return err
 	}
-	payment.Start(ctx, understudy.Key(key, reference), kind)
+	payment.Start(ctx, s.paymentKey(kind.Value, reference), kind)
 	return s.post(ctx, kind.Value)
 }
 
 func (s *service) serveStepWithReference(ctx context.Context, kind *text) (*empty, error) {
 	return new(empty), s.stepWithReference(ctx, understudy.Path(kind.Value))
+}
+
+// checkout is the key of the calls of Checkout and NextSeries.
+const checkout = "checkout"
+
+// checkoutDuration is how long the last step of Checkout takes.
+const checkoutDuration = 4 * time.Millisecond
+
+// checkout pays under the number of the current series. It does so after a side effect, and thus in
+// a later entry than the one that the task names.
+func (s *service) checkout(ctx context.Context, key *text) (*empty, error) {
+	effects := []string{"quote"}
+	if s.version == auditsCheckout {
+		effects = append(effects, "audit")
+	}
+	for _, name := range effects {
+		answer := func(context.Context) ([]byte, error) { return []byte(name), nil }
+		if _, err := understudy.SideEffect(ctx, name, answer); err != nil {
+			return nil, err
+		}
+	}
+
+	time.Sleep(checkoutDuration)
+	series, _ := counts.Get(ctx, understudy.Key(key.Value))
+	payment.Start(ctx, s.paymentKey(key.Value, series.Value), key)
+	return new(empty), nil
+}
+
+func (s *service) nextSeries(ctx context.Context, key *text) (*empty, error) {
+	s.mu.Lock()
+	crash := s.crashProcess
+	s.mu.Unlock()
+	if crash != nil {
+		crash(s.host)
+	}
+	return s.add(ctx, key)
 }
 
 // postAndWait has made its call when the loss strikes, but has not committed it.
@@ -229,7 +309,7 @@ func (s *service) watch(stream grpc.ServerStream) error {
 	understudy.StreamState(ctx, new(empty))
 	_ = understudy.Wait(ctx, s.dueAt.Sub(understudy.Now(ctx)), func() bool { return false }) // ends either way
 
-	payment.Start(ctx, understudy.Key(kind.Value, understudy.Rand(ctx).Uint64()), kind)
+	payment.Start(ctx, s.paymentKey(kind.Value, understudy.Rand(ctx).Uint64()), kind)
 	postTimer.Set(ctx, understudy.Key(kind.Value), understudy.Now(ctx))
 	_, err := s.add(ctx, kind)
 	return err

@@ -1,20 +1,32 @@
 package executor
 
 import (
+	"slices"
+	"sync"
+
+	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+	"github.com/understudy-rpc/understudy/replica/internal/nested"
 )
 
-// Unshared describes the entries that follow a log's stable point. A lost history may have others
-// in their place: its primary has then run the same handlers, and has sent their work with other
-// tickets and other keys. The zero value describes no entry.
+// Unshared describes the last entries of a log, whose handlers another primary may have run with
+// other results. It has then sent their work with other tickets and other keys. The zero value
+// describes no entry.
 type Unshared struct {
 	turns   map[orderstate.OrderNum]bool // that the entries begin or continue
+	from    orderstate.OrderNum          // unless it is 0, the turns from this one on count too
 	tickets []*pb.CallID                 // that the entries issue
 }
 
-// UnsharedAfter describes the entries of h that follow stable.
+// hasTurn reports whether the entries begin or continue the turn that began at entry k.
+func (u Unshared) hasTurn(k orderstate.OrderNum) bool {
+	return u.turns[k] || (u.from != 0 && k >= u.from)
+}
+
+// UnsharedAfter describes the entries of h that follow stable. A lost history may have others in
+// their place.
 func UnsharedAfter(h *orderstate.History, stable orderstate.OrderNum) Unshared {
 	u := Unshared{turns: map[orderstate.OrderNum]bool{}}
 	for _, o := range h.Above(stable) {
@@ -49,4 +61,94 @@ func (m *Machine) unsharedTickets(u Unshared) (calls []*pb.CallID) {
 		}
 	}
 	return calls
+}
+
+// DivergedAfter describes the entries that follow agreed, which this replica may have executed
+// differently than their primary. They need not be in memory any longer. The result has no tickets,
+// because those are the same in every execution of one log.
+func (m *Machine) DivergedAfter(agreed orderstate.OrderNum) Unshared {
+	return m.continuations.after(agreed)
+}
+
+// mayHaveOtherKey reports whether another execution of u's entries may have run the work in row
+// under another key. It has not if the log has a ticket or an attempt for this key.
+//
+// A row that has arrived with its slot names another group's entry. It may be reported needlessly,
+// but no entry of u has created it.
+func (m *Machine) mayHaveOtherKey(row tables.Row, u Unshared) bool {
+	if tables.IsOutboxTable(row.Table) {
+		_, hasTicket := m.caller.TicketTarget(&pb.CallID{Row: []byte(row.Key)})
+		return !hasTicket && u.hasTurn(nested.EntryOf(row.Key))
+	}
+
+	timer := tables.DecodeTimer(row.Value)
+	return timer.GetAttempts() == 0 && u.hasTurn(orderstate.OrderNum(timer.GetSetBy()))
+}
+
+// hasOpenTurn reports whether a turn of u is unfinished. Its handler may have ended in another
+// execution, for example in a release that makes one side effect fewer.
+func (m *Machine) hasOpenTurn(u Unshared) bool {
+	m.steps.mu.Lock()
+	defer m.steps.mu.Unlock()
+	for began := range m.steps.open {
+		if u.hasTurn(began) {
+			return true
+		}
+	}
+	return false
+}
+
+// maxContinuations is how many continuations a replica remembers.
+const maxContinuations = 4096
+
+// A continuation is an entry with the result of a side effect or a call, and the turn that it
+// continues.
+type continuation struct{ entry, turn orderstate.OrderNum }
+
+// continuations holds the latest continuations that this replica has replayed. Work names only the
+// first entry of its turn. If entry 7 makes a call, and the handler starts a task after the result
+// in entry 9, a mismatch at 9 concerns a task that names 7.
+//
+// The zero value is ready to use, and it is safe for concurrent use.
+type continuations struct {
+	mu     sync.Mutex
+	recent []continuation // in log order
+
+	// These summarize the continuations that recent has dropped.
+	lastDropped orderstate.OrderNum // the entry of the newest
+	maxDistance orderstate.OrderNum // between an entry and its turn
+}
+
+// add records the continuation of turn in entry, which must follow those that were added before.
+func (cs *continuations) add(entry, turn orderstate.OrderNum) {
+	cs.mu.Lock()
+	defer cs.mu.Unlock()
+
+	if len(cs.recent) == maxContinuations {
+		const half = maxContinuations / 2
+		for _, c := range cs.recent[:half] {
+			cs.lastDropped = c.entry
+			cs.maxDistance = max(cs.maxDistance, c.entry-c.turn)
+		}
+		cs.recent = slices.Delete(cs.recent, 0, half)
+	}
+	cs.recent = append(cs.recent, continuation{entry, turn})
+}
+
+// after returns the turns that begin or continue after entry k. If it has forgotten some, it
+// returns every turn that may be among them.
+func (cs *continuations) after(k orderstate.OrderNum) Unshared {
+	cs.mu.Lock()
+	defer cs.mu.Unlock()
+
+	u := Unshared{turns: map[orderstate.OrderNum]bool{}, from: k + 1}
+	if cs.lastDropped > k {
+		u.from -= min(cs.maxDistance, k)
+	}
+	for _, c := range cs.recent {
+		if c.entry > k {
+			u.turns[c.turn] = true
+		}
+	}
+	return u
 }

@@ -141,6 +141,12 @@ func (m *State) Verify(r verify.Result) {
 		return
 	}
 
+	// Nothing can show whether this entry has diverged, so a promotion must assume that it has.
+	hasServingPrimary := m.upstream != nil && m.upstream.serving
+	if want == verify.NoChecksum && !hasServingPrimary {
+		m.Quarantine.Use(func(q *verify.Quarantine) { q.AddUnverified(r.OrderNum) })
+	}
+
 	// The entry may have revealed such a stream. Wake the goroutine that then fetches the primary's
 	// state.
 	if m.needsResync() {

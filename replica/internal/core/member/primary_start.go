@@ -9,6 +9,7 @@ import (
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	"github.com/understudy-rpc/understudy/orderstate"
+	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
 	"github.com/understudy-rpc/understudy/replica/internal/rules/membership"
 )
 
@@ -52,7 +53,9 @@ func (m *State) Bootstrap(group election.Group, secret []byte, e orderstate.Epoc
 	m.secret = secret
 	m.seal = wire.NewSeal(secret)
 	m.electedAt = int64(e)
-	return newPrimary(m, primary, nil, membership.Peers{}), nil
+	pr := newPrimary(m, primary, nil, membership.Peers{})
+	pr.agreedUpTo = origin.Executed // unless the replay of a restore has left evidence
+	return pr, nil
 }
 
 // StartServing is the last step of becoming the primary. It waits until the entries inherited from
@@ -78,8 +81,12 @@ func (pr *Primary) StartServing(ctx context.Context) (first orderstate.OrderNum,
 	// steps, and must wait for a retry. One that has begun is extended until this function returns:
 	// its log entry quarantines the other replicas, so none could serve if the command ended
 	// halfway.
-	wasQuarantined := pr.m.Quarantined()
-	pr.isPromoted = err == nil && !wasQuarantined && pr.m.Quarantine.Reason() != "" // suspended by an operator
+	evidence := pr.m.Quarantine.Evidence()
+	wasQuarantined := evidence.IsQuarantined()
+	pr.isPromoted = err == nil && !wasQuarantined && evidence.Reason() != "" // suspended by an operator
+	if err == nil && evidence.IsAccepted() {
+		pr.agreedUpTo = evidence.AgreedUpTo(pr.agreedUpTo, pr.m.Standby != SemiActive)
+	}
 	if pr.isPromoted {
 		pr.beginPromotion()
 		defer pr.m.addPromotions(-1)
@@ -105,7 +112,11 @@ func (pr *Primary) StartServing(ctx context.Context) (first orderstate.OrderNum,
 		err = pr.recordDiscarded() // before suspendSlots, so that AwaitSuspended covers its entry
 	}
 	if err == nil && pr.callsLost && !pr.m.Quarantined() {
-		err = pr.markPendingWork() // likewise
+		err = pr.markPendingWork(executor.Loss{Unshared: pr.unshared}) // likewise
+	}
+	if err == nil && evidence.IsAccepted() {
+		diverged := pr.m.Executor.DivergedAfter(pr.agreedUpTo)
+		err = pr.markPendingWork(executor.Loss{IsPromotion: true, Unshared: diverged})
 	}
 	if err == nil && pr.Forced {
 		err = pr.suspendSlots(ctx)

@@ -39,5 +39,6 @@ func (q *Quarantine) LogVersion() *string {
 func (q *Quarantine) Consent() (required bool) {
 	_, required = q.pending[consentKey]
 	delete(q.pending, consentKey)
+	q.replay.isAccepted = q.replay.isAccepted || required
 	return required
 }

@@ -43,6 +43,8 @@ type Quarantine struct {
 	release *Mismatch
 	// logVersion is the version that RequireConsent last received.
 	logVersion string
+	// replay describes the replay that has led to the state, until a primary vouches for that.
+	replay unconfirmedReplay
 }
 
 // Add records a verdict with a mismatch. It reports whether the state was not suspect before; later
@@ -98,6 +100,7 @@ func (q *Quarantine) Compared(k orderstate.OrderNum, equal bool) {
 // Replaced records that the state was replaced by the primary's as of entry k.
 func (q *Quarantine) Replaced(k orderstate.OrderNum) {
 	maps.DeleteFunc(q.pending, func(_ string, p Verdict) bool { return p.UpTo <= k && !q.Stateless })
+	q.ForgetReplay()
 }
 
 // NameRows adds the rows that a replacement of the state has changed to the evidence against this
@@ -116,6 +119,7 @@ func (q *Quarantine) AcceptRelease() { q.release = nil }
 func (q *Quarantine) Clear() {
 	q.pending = nil
 	q.release = nil
+	q.ForgetReplay()
 }
 
 // Load adds the result of Evidence.Persistent from a journal whose checkpoint ends at the given
@@ -146,6 +150,7 @@ type Evidence struct {
 	// AwaitsConsent means that the log must not be replayed; see Quarantine.RequireConsent.
 	AwaitsConsent bool
 
+	replay              unconfirmedReplay
 	stateless, promoted bool
 	anyHarmless         bool // a method is known to mismatch without affecting the state
 }
@@ -156,7 +161,7 @@ type Evidence struct {
 func (q *Quarantine) Evidence() Evidence {
 	// A stateless service has no state to compare or replace, so nothing is pending for it.
 	e := Evidence{Release: q.release, Pending: len(q.pending) > 0 && !q.Stateless, stateless: q.Stateless,
-		promoted: q.Promotions > 0}
+		promoted: q.Promotions > 0, replay: q.replay}
 	for method, p := range q.pending {
 		e.Replace = e.Replace || p.Replace
 

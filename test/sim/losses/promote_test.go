@@ -1,0 +1,222 @@
+package losses
+
+import (
+	"context"
+	"slices"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/understudy-rpc/understudy/replica"
+)
+
+// upgrade restarts replicas with another release, one at a time.
+func (d *deployment) upgrade(version string, replicas ...int) {
+	for _, i := range replicas {
+		d.shop.Stop(i)
+		d.disks[i].Crash()
+		d.shop.StartRelease(i, d.release(version))
+		d.shop.AwaitInSync(len(d.disks))
+	}
+}
+
+// restartAll starts the stopped replicas with a release, and waits for their election.
+func (d *deployment) restartAll(version string) {
+	for i := range d.disks {
+		d.shop.StartRelease(i, d.release(version))
+	}
+	time.Sleep(registrationsExpire)
+}
+
+func (d *deployment) promote(i int, force bool) error {
+	ctx, cancel := context.WithTimeout(d.t.Context(), time.Minute)
+	defer cancel()
+	return d.shop.Replica(i).Promote(ctx, force)
+}
+
+// longestLog returns the replica that an operator must promote after a crash of all. One with a
+// shorter log would yield to it.
+func (d *deployment) longestLog() (longest int) {
+	for i := range d.disks {
+		if d.shop.Replica(i).Status().Ordered > d.shop.Replica(longest).Status().Ordered {
+			longest = i
+		}
+	}
+	return longest
+}
+
+// promoteMismatch accepts the replay at replica i, and then the mismatch that it must reveal.
+func (d *deployment) promoteMismatch(i int) {
+	if d.promote(i, false) == nil {
+		d.t.Fatal("the replay has found no mismatch")
+	}
+	d.must(d.promote(i, false))
+}
+
+// checkOut calls Checkout, and returns at the instant at which the provider receives its payment.
+func (d *deployment) checkOut() {
+	go func() { _ = call(d.t.Context(), d.client, "Checkout", checkout) }() // its client may be killed
+
+	// Another call makes the journals write the last entry of Checkout before its checksum exists.
+	time.AfterFunc(checkoutDuration/2, func() { _ = call(d.t.Context(), d.client, "Add", "other") })
+
+	select {
+	case <-d.checkoutPaid.Done():
+	case <-time.After(time.Minute):
+		d.t.Fatal("the checkout has not paid")
+	}
+}
+
+// promoteByForce is the planned upgrade, while a client is calling. The backups have just replaced
+// their states, so they wait before they do that again.
+func (d *deployment) promoteByForce() {
+	d.runWork()
+	d.checkOut()
+	close(d.checkoutAnswered)
+	time.Sleep(5 * time.Millisecond)
+	d.must(d.promote(1, true))
+	d.upgrade(d.way.backupVersion, 0)
+}
+
+// promoteSurvivor continues with a backup at which Checkout still waits for a side effect.
+func (d *deployment) promoteSurvivor() {
+	d.runWork()
+	d.checkOut()
+	d.promoteAfterCrash()
+}
+
+// upgradeWithPausedClients is the planned upgrade as its guide describes it.
+func (d *deployment) upgradeWithPausedClients() {
+	d.crash()
+	d.runWork()
+	time.Sleep(10 * time.Second)
+	d.must(d.promote(1, true))
+	d.upgrade(d.way.backupVersion, 0)
+}
+
+// promotePassive continues with a backup that executes the work only after its primary has failed.
+func (d *deployment) promotePassive() {
+	d.runWork()
+	d.promoteAfterCrash()
+}
+
+// promoteAfterCrash replaces the primary when only quarantined backups are left.
+func (d *deployment) promoteAfterCrash() {
+	d.crash(0)
+	time.Sleep(registrationsExpire)
+	d.must(d.promote(1, false))
+	d.loseDisk(0)
+	d.shop.StartRelease(0, d.release(d.way.backupVersion))
+	d.shop.AwaitInSync(len(d.disks))
+}
+
+func (d *deployment) promoteAfterReplay() {
+	d.runWork()
+	d.crash(0, 1, 2)
+	d.restartAll(renamesAll)
+	d.promoteMismatch(d.longestLog())
+	d.shop.AwaitInSync(len(d.disks))
+}
+
+// promoteDuringRestore restores a complete journal with a release that replays it differently.
+func (d *deployment) promoteDuringRestore() {
+	d.runWork()
+	d.crash(0, 1, 2)
+	old := d.disks[0]
+	defer old.Crash()
+
+	// The restore starts replica 0 with the release that it has run last.
+	for i := range d.disks {
+		d.loseDisk(i)
+		d.shop.StartRelease(i, d.release(renamesAll))
+	}
+	d.crash(0, 1, 2)
+	if d.shop.RestoreJournal(0, old.Open())() == nil {
+		d.t.Fatal("the restore has not stopped")
+	}
+	d.promoteMismatch(0)
+	d.startEmpty(1, 2)
+}
+
+// acceptReplay cuts the power before any journal has the checksum of the entry that has started the
+// last payment. Its replay then differs, but finds no mismatch.
+func (d *deployment) acceptReplay() {
+	d.runWork()
+	time.Sleep(time.Second)
+	d.checkOut()
+	d.crash(0, 1, 2)
+	d.restartAll(renamesCheckout)
+	d.must(d.promote(d.longestLog(), false))
+	d.shop.AwaitInSync(len(d.disks))
+}
+
+// skipCall skips a call that has once completed, and on which the key of a later payment depends.
+func (d *deployment) skipCall() {
+	d.runWork()
+	d.must(call(d.t.Context(), d.client, "NextSeries", checkout))
+	d.checkOut()
+	time.Sleep(time.Second)
+	d.crash(0, 1, 2)
+
+	crashed := make(chan int, len(d.disks))
+	d.mu.Lock()
+	d.crashProcess = func(name string) {
+		i := slices.Index([]string{host(0), host(1), host(2)}, name)
+		d.shop.Crash(i)
+		d.disks[i].Crash()
+		crashed <- i
+		<-d.t.Context().Done()
+	}
+	d.mu.Unlock()
+	d.restartAll(original)
+
+	poisoned := d.superviseUntil(crashed, func(s replica.Status) bool { return s.Poison.ID != "" })
+	entry := d.shop.Replica(poisoned).Status().Poison.ID
+	d.must(d.shop.Store().Client(d.shop.Group()).Skip(d.t.Context(), entry, true))
+
+	quarantined := d.superviseUntil(crashed, func(s replica.Status) bool { return s.Quarantine != "" })
+	d.must(d.promote(quarantined, true))
+	d.shop.AwaitInSync(len(d.disks))
+}
+
+// superviseUntil restarts the replicas that crash, and returns the first whose status matches.
+func (d *deployment) superviseUntil(crashed <-chan int, matches func(replica.Status) bool) int {
+	for timeout := time.After(10 * time.Minute); ; {
+		select {
+		case i := <-crashed:
+			d.shop.Kill(i)
+			d.shop.Start(i)
+		case <-timeout:
+			d.t.Fatal("no replica has reached the expected status")
+		case <-time.After(100 * time.Millisecond):
+			for i := range d.disks {
+				if matches(d.shop.Replica(i).Status()) {
+					return i
+				}
+			}
+		}
+	}
+}
+
+// The calls and tasks that were pending while the replicas still agreed are not in doubt.
+func TestPromotionHoldsBackNoOlderWork(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		d := deploy(t, way{isExact: true}, false, false)
+		d.beginWork()
+		d.checkOut()
+		d.crash(0, 1, 2)
+		d.runWork()
+		d.restartAll(renamesCheckout)
+		d.must(d.promote(d.longestLog(), false))
+		d.adopt()
+		time.Sleep(40 * time.Second)
+
+		if letters := d.deadLetters(); len(letters) != 1 || d.paid(checkout) != 1 {
+			t.Errorf("got the dead letters %q and %d payments, want the checkout's once each", letters, d.paid(checkout))
+		}
+		for _, k := range kinds {
+			d.check(k)
+		}
+	})
+}
