@@ -90,17 +90,19 @@ func TestUsersOfOneCertificateCannotShareAnIdempotencyKey(t *testing.T) {
 	t.Parallel()
 	const user = "OU=understudy-none;DNS:gateway"
 	chosen := replica.WithPrincipal(func(context.Context) string { return user })
+	byCertificate := replica.WithPrincipal(replica.ByCertificate)
 	tokenAndKey := []string{"authorization", "ada", "idempotency-key", "1"}
 	for name, tc := range map[string]struct {
 		options  []replica.Option
 		metadata []string
 		want     codes.Code
 	}{
-		"token and key":     {nil, tokenAndKey, codes.FailedPrecondition},
-		"only a token":      {nil, []string{"authorization", "ada"}, codes.OK},
-		"only a key":        {nil, []string{"idempotency-key", "1"}, codes.OK},
-		"token and call ID": {nil, []string{"authorization", "ada", "understudy-call-id", "1"}, codes.OK},
-		"chosen principal":  {[]replica.Option{chosen}, tokenAndKey, codes.OK},
+		"token and key":       {nil, tokenAndKey, codes.FailedPrecondition},
+		"only a token":        {nil, []string{"authorization", "ada"}, codes.OK},
+		"only a key":          {nil, []string{"idempotency-key", "1"}, codes.FailedPrecondition},
+		"token and call ID":   {nil, []string{"authorization", "ada", "understudy-call-id", "1"}, codes.OK},
+		"chosen certificates": {[]replica.Option{byCertificate}, []string{"idempotency-key", "1"}, codes.OK},
+		"chosen principal":    {[]replica.Option{chosen}, tokenAndKey, codes.OK},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
