@@ -48,8 +48,8 @@ func statusRejectedBy(servers string, reason error) error {
 	s := status.Convert(reason)
 	remedy := ""
 	if isDenial(reason) { // the server's text says only that a token is missing, although the call has one
-		remedy = "; the session needs credentials too, and lacks the metadata and the options of calls, " +
-			"so pass a token with the dial option grpc.WithPerRPCCredentials"
+		remedy = "; if only the calls have a token, send it with the dial option grpc.WithPerRPCCredentials, " +
+			"because the session needs it too"
 	}
 	return status.Errorf(s.Code(), "understudy: %s rejects this client; nothing was sent (%v)%s",
 		servers, s.Message(), remedy)
