@@ -26,10 +26,14 @@ func (m *Method) Redact(response []byte) []byte {
 	return wire.WithoutReserved(t.Descriptor(), response)
 }
 
-// RedactReply returns r, or a copy whose response and error details lack their reserved fields.
+// RedactReply returns r, or a copy whose response and error details lack their reserved fields. It
+// also corrects the error for an oversized reply, whose logged text must not change either.
 func (m *Method) RedactReply(r *replies.Reply) *replies.Reply {
 	payload := m.Redact(r.Payload)
 	status := redactDetails(r.Status)
+	if m.rollsBack {
+		status = replies.WithRollbackText(status, m.Name)
+	}
 	if len(payload) == len(r.Payload) && status == r.Status {
 		return r
 	}

@@ -6,6 +6,7 @@ import (
 	"strings"
 	"unicode/utf8"
 
+	spb "google.golang.org/genproto/googleapis/rpc/status"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
@@ -75,10 +76,28 @@ func validUTF8(s string) string {
 	return string([]rune(s))
 }
 
+// tooLargeText precedes the size in the text of TooLarge. Digests and idempotency records have that
+// text, so it cannot change.
+const tooLargeText = " was executed, but its reply has "
+
 // TooLarge returns the status that replaces a reply of size bytes.
 func TooLarge(method string, size, limit int) *status.Status {
 	return status.Newf(codes.ResourceExhausted,
-		"understudy: %s was executed, but its reply has %d bytes (limit %d)", method, size, limit)
+		"understudy: %s%s%d bytes (limit %d)", method, tooLargeText, size, limit)
+}
+
+// WithRollbackText returns s, or a corrected copy if s is the result of TooLarge for a method that
+// rolls back after an error. s may be nil.
+func WithRollbackText(s *spb.Status, method string) *spb.Status {
+	if codes.Code(s.GetCode()) != codes.ResourceExhausted {
+		return s
+	}
+	size, isTooLarge := strings.CutPrefix(s.GetMessage(), "understudy: "+method+tooLargeText)
+	if !isTooLarge {
+		return s
+	}
+	return status.Newf(codes.ResourceExhausted,
+		"understudy: %s has run, but its reply has %s; its writes were discarded", method, size).Proto()
 }
 
 // MarshalError returns the error for a reply that cannot be marshaled. It normalizes the space that
