@@ -34,6 +34,9 @@ func (o *ordinaryRun) parts() []benchPart {
 		{"hops", o.measureHops},
 		{"trivial", func(ctx context.Context) error { return o.measureCost(ctx, "trivial") }},
 		{"large", func(ctx context.Context) error { return o.measureCost(ctx, "large") }},
+		{"fetch", func(ctx context.Context) error {
+			return runProgram(ctx, o.out, o.progress, "go", "run", "./fetch")
+		}},
 	}
 }
 
@@ -47,6 +50,9 @@ func (o *ordinaryRun) parts() []benchPart {
 //     call, of the client and all servers, and the primary's part; also for deterministic_H.
 //   - ordinary_H_allocs_x_deterministic, ordinary_H_cpu_x_deterministic,
 //     ordinary_H_primary_cpu_x_deterministic: The medians of their ratios in each round.
+//   - fetch_one_row_calls_per_s, fetch_one_key_calls_per_s: The throughput of 64 callers whose
+//     handler asks another system in understudy.Fetch, and then updates one row, without keys or with
+//     one key; also for plain_, which asks without Fetch. Command fetch measures them in fake time.
 func Ordinary(args []string, out, errOut io.Writer) error {
 	o := &ordinaryRun{out: out, progress: errOut}
 	parts, err := parseParts("ordinary", args, errOut, o.parts, func(f *flag.FlagSet) {
