@@ -248,7 +248,8 @@ func (s *groupStatus) replicaNotices(r replicaStatus) (n notices) {
 		n.add(severityNote, "%s is %s", r.Name, st.Ineligible)
 	}
 	for _, k := range st.BlockedKeys {
-		n.add(figureSeverity, "%s: %s holds %s; %s waited up to %v", r.Name, k.Holder, describeKey(k.Key),
+		n.add(figureSeverity, "%s: %s holds %s; %s waited up to %v; shorten the handler, or move its I/O into "+
+			"understudy.Fetch", r.Name, k.Holder, describeKey(k.Key),
 			count(k.Waiters, "call has", "calls have"), k.Waited.Round(time.Millisecond))
 	}
 	if p := st.LastWarning; !p.At.IsZero() {

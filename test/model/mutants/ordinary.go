@@ -17,7 +17,7 @@ var ordinaryPatches = []patch{
 			{ordinaryRun, "defer func() { // also", `}`}}},
 	{"R21 outcome: a run whose context has ended is discarded", ordinary, "TestCanceledHandlerCommitsNothing", []edit{
 		{ordinaryRun, "isComplete = !wasAbandoned &&", `if MUTANT { isComplete = !wasAbandoned; return }`},
-		{ordinaryRun, "if r.awaitLogSpace(rpc) != nil", `if MUTANT { rpc = context.WithoutCancel(rpc) }`}}},
+		{ordinaryRun, "if err := r.awaitLogSpace(rpc)", `if MUTANT { rpc = context.WithoutCancel(rpc) }`}}},
 	{"R21 outcome: a run keeps the quota", ordinary, "TestBurstOfRunsKeepsTheQuota", []edit{
 		{executor + "/ordinary_outcome.go", "case !t.hasSpace(",
 			`case MUTANT: outcome.Writes = t.env.Tx.TakeWrites()`}}},
@@ -32,7 +32,7 @@ var ordinaryPatches = []patch{
 	{"R21 outcome: a restored timer's tasks wait", ordinary, "TestRestoredTimerNeitherPaysNorPostsAgain", []edit{
 		{"internal/turn/turn.go", "t.MayInventKeys = true", `if MUTANT { return }`}}},
 	{"R21 outcome: a restored timer's calls wait", ordinary, "TestRestoredTimerNeitherPaysNorPostsAgain", []edit{
-		{ordinaryRun, "t.m.leaveStep(&t.step)", `if MUTANT { r.hold = wire.NoHold }`}}},
+		{ordinaryRun, "// The handler may block, and so", `if MUTANT { r.hold = wire.NoHold }`}}},
 	{"R21 outcome: the crash guard covers a run", ordinary, "TestOperatorSkips", []edit{
 		{executor + "/turn_poison.go", "var execution Execution", `if MUTANT { return true }`}}},
 }

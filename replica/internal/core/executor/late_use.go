@@ -42,8 +42,8 @@ func (a *App) ReportLateUse(handler string) {
 		"method", handler, "stack", currentStack())
 }
 
-// putCall adds a one-way call to a transaction that goroutines share. It returns an error unless the
-// call will commit with the handler's other writes.
+// putCall adds a one-way call to a transaction that goroutines share. It returns an error unless
+// the call will commit with the handler's other writes.
 func putCall(tx *tables.Tx, call tables.Row) error {
 	tx.Lock() // or the commit could come between the write and the check
 	defer tx.Unlock()

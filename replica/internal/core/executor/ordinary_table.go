@@ -6,6 +6,7 @@ import (
 	"maps"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
@@ -16,6 +17,8 @@ const watchDelay = 5 * time.Millisecond
 // runTable tracks the runs that have no entry yet. They are not open turns: no checkpoint holds
 // them, and no successor continues them. The zero value is empty, and safe for concurrent use.
 type runTable struct {
+	outcomeBytes atomic.Int64 // of the outcomes that wait in awaitLogSpace
+
 	mu      sync.Mutex // guards the fields below
 	runs    map[*ordinaryRun]runMarks
 	isArmed bool // a timer will call watchAll
@@ -23,7 +26,7 @@ type runTable struct {
 
 type runMarks struct {
 	needsWatch bool
-	isPolled   bool // Machine.SlowTurns has seen the run
+	isPolled   bool // Machine.SlowTurns has seen the run with its keys
 }
 
 func (rt *runTable) add(r *ordinaryRun) {
@@ -83,11 +86,12 @@ func (rt *runTable) slow() (slow []SlowTurn) {
 	byAge := func(a, b *ordinaryRun) int { return cmp.Compare(a.after, b.after) }
 	for _, r := range slices.SortedFunc(maps.Keys(rt.runs), byAge) {
 		marks := rt.runs[r]
-		if marks.isPolled {
+		hasKeys := !r.fetch.hasFreedKeys()
+		if marks.isPolled && hasKeys {
 			slow = append(slow,
 				SlowTurn{OrderNum: r.after, Method: *r.t.name, Keys: r.t.keys, Parked: true, IsOrdinary: true})
 		}
-		marks.isPolled = true
+		marks.isPolled = hasKeys
 		rt.runs[r] = marks
 	}
 	return slow

@@ -1,0 +1,137 @@
+package ordinary
+
+import (
+	"context"
+	"fmt"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+
+	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/journal"
+	"github.com/understudy-rpc/understudy/replica"
+	"github.com/understudy-rpc/understudy/understudytest"
+	"github.com/understudy-rpc/understudy/understudytest/simnet"
+)
+
+const (
+	memoryLimit = 16 << 20
+	outcomeSize = 256 << 10
+	burst       = 3 * memoryLimit / outcomeSize
+)
+
+var largeText = strings.Repeat("x", outcomeSize)
+
+// startWithSlowBackups starts a group whose backups receive about 50 outcomes in 100 ms.
+func (b build) startWithSlowBackups(t *testing.T) *group {
+	b.options = append(b.options, replica.WithMemoryLimit(memoryLimit), replica.WithStateQuota(1<<30))
+	g := b.start(t, understudytest.Journals(journal.InMemory))
+	g.write("warm-up", increment("warm-up"))
+	for i := range 3 {
+		link := simnet.Link{From: g.status().Name, To: g.Replica(i).Status().Name}
+		g.Network().SetBandwidth(link, 1000*simnet.Mbit)
+	}
+	return g
+}
+
+// Each run produces an outcome, which the primary keeps until the log has space for it.
+func TestBurstOfLargeOutcomesWaitsWithinTheMemoryLimit(t *testing.T) {
+	type wrap = func(handler) handler
+	forEach(t, map[string]wrap{
+		"at once":     func(h handler) handler { return h },
+		"after Fetch": func(h handler) handler { return afterFetch(100*time.Millisecond, h) },
+	}, func(t *testing.T, wrap wrap) {
+		g := build{}.startWithSlowBackups(t)
+		var outcomes, replies atomic.Int32
+		concurrently(burst, func(i int) {
+			time.Sleep(time.Duration(i) * 100 * time.Microsecond)
+			_, err := g.call(write, fmt.Sprint(i), wrap(func(context.Context) (string, error) {
+				if n := outcomes.Add(1) - replies.Load(); n > 2*memoryLimit/outcomeSize {
+					t.Errorf("%d outcomes have no reply yet", n)
+				}
+				return largeText, nil
+			}))
+			g.wantCode(err, codes.OK)
+			replies.Add(1)
+		})
+		if n := outcomes.Load(); n != burst {
+			t.Errorf("got %d runs for %d calls", n, burst)
+		}
+	})
+}
+
+// Handlers that block have all begun before the first has an outcome, so some must be refused.
+func TestLibraryRetriesOutcomesThatExceedTheMemoryLimit(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
+		g := build{}.startWithSlowBackups(t)
+		var runs atomic.Int32
+		concurrently(burst, func(i int) {
+			_, err := g.call(write, "key"+fmt.Sprint(i), func(ctx context.Context) (string, error) {
+				runs.Add(1)
+				time.Sleep(5 * time.Millisecond)
+				_, err := increment(understudy.Path("key" + fmt.Sprint(i)))(ctx)
+				return largeText, err
+			})
+			g.wantCode(err, codes.OK)
+		})
+
+		if runs.Load() == burst {
+			t.Error("no outcome was refused")
+		}
+		for i := range burst {
+			g.wantRow(understudy.Path("key"+fmt.Sprint(i)), "1")
+		}
+	})
+}
+
+func TestTimersWithLargeOutcomesAreNeverRefused(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
+		var runs atomic.Int32
+		large := understudy.NewTimer("large")
+		writeLargeRow := func(ctx context.Context, key understudy.Path) error {
+			runs.Add(1)
+			time.Sleep(5 * time.Millisecond)
+			put(ctx, key, largeText)
+			return nil
+		}
+		g := build{declared: []understudy.Declaration{large.Handle(writeLargeRow)}}.startWithSlowBackups(t)
+
+		const timers = burst / 2
+		due := time.Now().Add(time.Second)
+		concurrently(timers, func(i int) {
+			_, err := g.call(write, fmt.Sprint(i), func(ctx context.Context) (string, error) {
+				large.Set(ctx, understudy.Path(fmt.Sprint(i)), due)
+				return "", nil
+			})
+			g.wantCode(err, codes.OK)
+		})
+		time.Sleep(5 * time.Second)
+
+		if size := g.status().State.Bytes; runs.Load() != timers || size < timers*outcomeSize {
+			t.Errorf("%d timers have run %d times, and have written %d bytes", timers, runs.Load(), size)
+		}
+	})
+}
+
+func TestErrorOfAnOversizedReplySaysThatTheWritesWereDiscarded(t *testing.T) {
+	oversized := metadata.MD{"large-bin": {strings.Repeat("x", 65<<20)}}
+	builds := map[string]build{"ordinary": {}, "deterministic": {isDeterministic: true}}
+	forEach(t, builds, func(t *testing.T, b build) {
+		g := b.start(t)
+		_, err := g.call(write, "ann", func(ctx context.Context) (string, error) {
+			put(ctx, "ann", "written")
+			return "", grpc.SetTrailer(ctx, oversized)
+		})
+
+		g.wantCode(err, codes.ResourceExhausted)
+		if text := fmt.Sprint(err); strings.Contains(text, "was executed") || !strings.Contains(text, "discarded") {
+			t.Errorf("got the error %q", text)
+		}
+		g.wantRow("ann", "")
+	})
+}
