@@ -75,6 +75,8 @@
 //	  after ServerOptions                     each attempt that the primary admits
 //	  replica.WithReplicatedUnaryInterceptor  each execution, wherever the handler runs
 //
+// For a call with an ordinary handler, the library comes first in either position.
+//
 // Put server-side authentication, rate limiting and logging after ServerOptions. No interceptor may
 // change the request, because backups execute the bytes that the client sent, or drop the
 // understudy-bin metadata, which carries the order information.
@@ -102,7 +104,8 @@
 // If an interceptor after Understudy's calls its handler and then fails a successful write,
 // Unavailable and ResourceExhausted become Unknown, and other codes reach the caller. The primary
 // cannot replace the error of an earlier interceptor. The client then retries Unavailable, and
-// returns Internal for ResourceExhausted.
+// returns Internal for ResourceExhausted. If the write has an idempotency key, a refusal such as
+// PermissionDenied becomes Unknown in any position, or a task could refund a payment that was made.
 //
 // Three kinds of calls have attempts of their own:
 //
@@ -115,6 +118,36 @@
 //   - After a failover they receive the request of a server-streaming call again, but not the
 //     earlier messages of a client stream. If the new RPC has another principal, an ordered stream
 //     fails with PermissionDenied, and a read-only one runs as the new principal.
+//
+// # Errors
+//
+// Server interceptors receive the Go error of an ordinary or read-only handler, so errors.Is and
+// errors.As work. If they call the handler again, a read runs again, and so does an ordinary
+// handler that has failed. One that has committed returns the same reply.
+//
+// A failed ordinary run is discarded at once. The group then logs what the interceptors return,
+// without writes. A later attempt, or a call with the same idempotency key, still passes through
+// them, but receives exactly that result if they admit it. These results are not logged as they
+// are:
+//
+//   - Unknown and Internal get no entry, so a retry runs the handler again. A one-way call does get
+//     one, because its sender would otherwise take the failure for a rejection.
+//   - If they turn a temporary error of the last run into a reply, or for a one-way call into
+//     Unknown or Internal, the log has only the handler's code. No idempotency key stores it.
+//   - The error of understudy.RetryOnChange is never logged.
+//
+// The error of any other handler is logged first, and arrives as a status. Unknown without details
+// arrives as a plain error, so that an interceptor which masks those still does.
+//
+// A replicated interceptor shares the transaction of its handler. If it calls an ordinary handler
+// twice, or hides its error, the call fails with Internal, and nothing commits.
+//
+// The library's own rejections reach the client whatever the interceptors return: the replica is
+// not the primary or is stopping, the keys have moved to another shard, or the call was shed. The
+// status of a shed call has a google.rpc.ErrorInfo with the domain "understudy", and the reason
+// OVERLOAD, MEMORY_SHARE, KEY_QUOTA or STATE_QUOTA. The last is for a full replica.LogReplay. A
+// write that exceeds the quota of the tables has no such detail, and passes a mask only if it is
+// ordinary.
 //
 // # Panics
 //
@@ -220,7 +253,8 @@
 // The entry replica also runs them in the three cases that docs/guides/interceptors.md lists. With
 // a tap handle or HTTP, a value from TagConn is such a case too. The read then fails with
 // FailedPrecondition if an interceptor replaces the context or wraps the stream, and a panic
-// crashes the entry replica, as in plain gRPC.
+// crashes the entry replica, as in plain gRPC. Wherever the entry replica runs them, they receive
+// a status in place of a Go error, and the primary logs an ordinary handler's own status.
 //
 // # Codecs
 //
