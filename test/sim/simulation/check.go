@@ -59,6 +59,7 @@ func Check(rec *Record, timeout time.Duration) []string {
 	v.checkRuns()
 	v.checkLedger()
 	kept := v.checkCalls()
+	v.checkChain()
 	v.checkStreams()
 	v.checkSubscriptions()
 	v.checkRefusals()

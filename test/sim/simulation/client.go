@@ -55,6 +55,9 @@ type Call struct {
 	FirstFailed time.Duration
 	// Withheld means that the calling group had to hold back this nested call, and has reported so.
 	Withheld bool
+
+	// HasSuccessfulDuplicate means that a later call with its idempotency key has succeeded.
+	HasSuccessfulDuplicate bool
 }
 
 func (c Call) String() string {
@@ -163,11 +166,12 @@ func (c *client) runWorker(worker int, stop <-chan struct{}) {
 	p := c.r.plan
 	d := newRNG(p.Seed, uint64(100+worker))
 	reads := newRNG(p.Seed, uint64(1000+worker))
+	failures := newRNG(p.Seed, uint64(14500+worker))
 	time.Sleep(time.Duration(worker)*1237*time.Microsecond + 503) // stagger the workers
 	last := int64(0)
 	for k := 0; ; k++ {
 		r := p.vary(d, p.request(d, fmt.Sprintf("w%d.%d", worker, k), last))
-		r = p.padSteadily(r, c.r.elapsed())
+		r = p.padSteadily(p.drawFailures(failures, r), c.r.elapsed())
 		stable := d.percent(p.StablePct)
 		m, ok := c.call(Call{Worker: worker, Request: r, Stable: stable}, p.deadline(d), stop)
 		if !ok {
@@ -309,6 +313,9 @@ func (r *run) recordCall(m Call) {
 	if m.Request.Rollback && errors.Is(m.Err, errRollback) { // checkVariant finds any effect
 		r.coverage.add(callRolledBack, 1)
 		return
+	}
+	if m.wasDeclined() || m.wasMasked() { // checkChain judges those
+		m.Outcome = Unknown
 	}
 	if r.plan.needsCopies(m) {
 		m.Copies = r.copies.count(r.coverage.runs.orderNum(m.Reply.seen()), r.began.Add(m.Began))

@@ -41,6 +41,7 @@ type Variant struct {
 	Task     bool          `json:",omitempty"` // starts a task for the same cell
 	Delay    time.Duration `json:",omitempty"` // longest time for which a replica delays the handler
 	Rollback bool          `json:",omitempty"` // the handler fails after its writes
+	Failures string        `json:",omitempty"` // how the first runs of an ordinary handler fail; see failRun
 }
 
 // Values of Variant.Method.

@@ -154,6 +154,9 @@ func (s *Service) doKeyed(ctx context.Context, e Entry) (string, error) {
 	if r.Rollback {
 		return "", errRollback
 	}
+	if err := s.failRun(ctx, e); err != nil {
+		return "", err
+	}
 	return encodeReply(ctx, e.reply(index))
 }
 

@@ -21,6 +21,9 @@ type Ordinary struct {
 	// of both kinds. The fault switchRelease changes the release of the processes that start later.
 	Switches  bool `json:",omitempty"`
 	StartsOff bool `json:",omitempty"` // the first release lacks the option
+
+	FailurePct  int  `json:",omitempty"` // percentage of writes whose first runs fail; see drawFailures
+	MaskIsFirst bool `json:",omitempty"` // maskError precedes the library's interceptor
 }
 
 // switchRelease is the fault that turns the option on or off in the processes that start later.
@@ -56,6 +59,10 @@ func (p *Plan) useOrdinaryHandlers() {
 	if p.Clients > 0 && !p.Hostile && d.percent(30) { // the primary forwards such writes differently
 		p.Stock = true
 	}
+
+	chain := newRNG(p.Seed, 14401)
+	p.Ordinary.FailurePct = oneOf(chain, 10, 30)
+	p.Ordinary.MaskIsFirst = chain.percent(50)
 
 	// Further faults would disable the checks that need a healthy primary or an undisturbed outage.
 	mayRestart := !p.OutageOnly && slices.ContainsFunc(p.Faults, Fault.affectsPrimary)

@@ -33,7 +33,8 @@ const (
 )
 
 // ordinaryEvents lists the events that a long run of plans with ordinary handlers must cover.
-var ordinaryEvents = []string{runCommitted, timerRunCommitted, doneRunCommitted, runRepeated, optionLacked}
+var ordinaryEvents = []string{runCommitted, timerRunCommitted, doneRunCommitted, runRepeated, optionLacked,
+	callDeclined, bugMasked, runRetried, duplicateDeclined}
 
 // lastRuns has, for each cell, the markOf its last run.
 var lastRuns = understudy.NewTable[*wrapperspb.StringValue]("last runs")
@@ -49,6 +50,7 @@ type runLog struct {
 	begun      int
 	requests   map[int64]string // the request of each run, by its random value
 	orderNums  map[int64]uint64 // of the runs that a replica has committed, likewise
+	failures   map[string]int   // how many runs failRun has failed, by request
 	violations []string
 }
 
@@ -65,6 +67,7 @@ func (l *runLog) begin(e Entry) int {
 	if l.requests == nil {
 		l.requests = map[int64]string{}
 		l.orderNums = map[int64]uint64{}
+		l.failures = map[string]int{}
 	}
 
 	if other, ok := l.requests[e.Rand]; ok {

@@ -46,6 +46,14 @@ func TestChecksFindFaultyRuns(t *testing.T) {
 			rec.Coverage.runs.commit(laterEntry, []byte(markOf(ledger[0])))
 			return ledger
 		}, "have the writes of one run"},
+		{"refused and committed", func(rec *Record, ledger []Entry) []Entry {
+			rec.Calls = append(rec.Calls, Call{Request: ledger[0].Request, Outcome: Unknown, Err: errDeclined})
+			return ledger
+		}, "chain: a call was refused"},
+		{"not masked", func(rec *Record, ledger []Entry) []Entry {
+			rec.Calls = append(rec.Calls, Call{Request: Request{ID: "leak"}, Outcome: Unknown, Err: errRunBug})
+			return ledger
+		}, "chain: the caller has received a masked text"},
 		{"earlier than its key's last entry", func(_ *Record, ledger []Entry) []Entry {
 			ledger[len(ledger)-1].Now = ledger[0].Now - 1
 			return ledger

@@ -463,6 +463,9 @@ func (r *run) start(t testing.TB, log io.Writer) {
 	}
 	opts = append(opts, understudytest.ServerOptions(grpc.ChainUnaryInterceptor(interceptors...)),
 		understudytest.ReplicaOptions(replica.WithoutContextValues()))
+	if p.Ordinary != nil {
+		opts = append(opts, understudytest.ServerOptions(r.chainOptions()...))
+	}
 	opts = append(opts, understudytest.AllowMismatches()) // a plan can have a release with a defect
 
 	r.startGroup(r, func(n int) *understudytest.Cluster { return r.newCluster(t, n, opts) })

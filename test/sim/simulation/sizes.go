@@ -59,7 +59,9 @@ func (c Call) hasShortenedStatus() bool {
 }
 
 // wasAnswered reports whether the caller has received the handler's result.
-func (c Call) wasAnswered() bool { return c.Outcome == Accepted || c.hasShortenedStatus() }
+func (c Call) wasAnswered() bool {
+	return c.Outcome == Accepted || c.hasShortenedStatus() || c.wasDeclined() || c.wasMasked()
+}
 
 // withoutPad empties the field Pad of an encoded Request. No handler reads it, and parsing it took
 // a tenth of the simulation's time. Anything but padding stays, so damage still reaches the parser.

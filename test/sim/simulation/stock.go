@@ -36,6 +36,7 @@ func (r *run) dialStock(d rng) *grpc.ClientConn {
 func (r *run) runStock(stop <-chan struct{}) {
 	p := r.plan
 	d := newRNG(r.plan.Seed, 2901)
+	failures := newRNG(r.plan.Seed, 14402)
 	r.recordClientExit(stockHost) // it has no session, so it cannot receive DataLoss
 	conn := r.dialStock(d)
 	defer conn.Close()
@@ -49,7 +50,7 @@ func (r *run) runStock(stop <-chan struct{}) {
 		if d.percent(p.ReadPct / 2) {
 			request = p.read(d, request.ID)
 		}
-		r.callStock(conn, Call{Request: request}, d)
+		r.callStock(conn, Call{Request: p.drawFailures(failures, request)}, d)
 	}
 }
 
@@ -72,6 +73,9 @@ func (r *run) callStock(conn *grpc.ClientConn, c Call, d rng) {
 		cancel()
 		c.Code = status.Code(c.Err)
 		timeout = stockTimeout
+		if c.wasMasked() { // the key has stored nothing
+			continue
+		}
 		if c.Err == nil || outcomeOf(c.Code) == Unexpected {
 			r.coverage.add(stockRetried, boolToInt(attempt > 0 && c.Err == nil))
 			break
@@ -81,6 +85,9 @@ func (r *run) callStock(conn *grpc.ClientConn, c Call, d rng) {
 		}
 	}
 	c.Ended = r.elapsed()
+	if c.wasDeclined() {
+		r.sendLateDuplicate(keyed, conn, &c, d)
+	}
 	c.Request.Pad = ""
 	if c.Err != nil {
 		c.Outcome = max(outcomeOf(c.Code), Unknown) // no code proves that the call was not executed
