@@ -80,6 +80,9 @@ func (t *totals) add(c *comparison, attempts int) {
 	if c.script.has(generatedInterceptor) {
 		t.coverage["scripts with a generated interceptor"]++
 	}
+	if c.script.hasChain() {
+		t.coverage["scripts with interceptors that act on errors"]++
+	}
 	if c.script.transferTime() > time.Second {
 		t.coverage["scripts whose slow links may need over a second"]++
 	}

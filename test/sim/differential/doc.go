@@ -22,6 +22,9 @@
 // the peer, the metadata, the deadline and a cancellation, and a recovery interceptor must see
 // their panics with the stack.
 //
+// One script in three has a chain of interceptors that translate, mask and wrap errors, time out
+// and retry. Each can precede the library's interceptor, follow it, or be replicated.
+//
 // The differences that replication makes inevitable are listed in [Inherent], and those that a
 // later release could remove in [Limits].
 //
@@ -33,6 +36,7 @@
 //	ordinary.go      ordinary handlers, and what they and reads see of their RPC
 //	interceptors.go  the interceptors that a script can name
 //	program.go       generated server interceptors
+//	chain.go         interceptors that act on errors
 //	credentials.go   per-RPC credentials, and the server's check of their tokens
 //	principals.go    the callers' identities
 //	bandwidth.go     slow links, and the delay that they explain

@@ -22,6 +22,7 @@ func Generate(seed uint64, attempt int) Script {
 	g.drawOptions()
 	g.drawPlugins()
 	g.drawOrdinary()
+	g.drawChain()
 	return g.script
 }
 

@@ -15,6 +15,14 @@ func TestGeneratorCoversEveryFeature(t *testing.T) {
 	for name := range serverInterceptors {
 		missing["server "+name] = true
 	}
+	linkAt := func(name, position string, class Class) string { return fmt.Sprint(name, ", ", position, ", ", class) }
+	for _, name := range linkNames {
+		for _, position := range []string{"first", "later", "replicated"} {
+			for _, class := range []Class{Ordered, ReadOnly, Ordinary} {
+				missing[linkAt(name, position, class)] = true
+			}
+		}
+	}
 	for name := range clientInterceptors {
 		missing["client "+name] = true
 	}
@@ -60,6 +68,13 @@ func TestGeneratorCoversEveryFeature(t *testing.T) {
 		for _, c := range s.Calls {
 			delete(missing, combination(s.Way, c.Kind, c.Class, s.Tables, s.Kill > 0))
 			delete(missing, liveRead(s.Way, c.Live, s.Kill > 0))
+			for _, name := range s.ServerInterceptors {
+				position := map[bool]string{true: "first", false: "later"}[s.isOutermost(name)]
+				delete(missing, linkAt(name, position, c.Class))
+			}
+			for _, name := range s.Replicated {
+				delete(missing, linkAt(name, "replicated", c.Class))
+			}
 			for name, has := range tokenFeatures(s, c.Token) {
 				if has && s.Way == Busy && c.Kind == Unary {
 					delete(missing, name)

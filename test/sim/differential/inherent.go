@@ -21,8 +21,8 @@ type Difference struct {
 // Inherent lists the differences that follow from this form of replication.
 var Inherent = []Difference{
 	deterministicHandler, replicatedContext, containedPanic, unseenPanic, writesComplete, discardedRun, writesTakeTurns,
-	changedWrite, failedAfterWrite, failedAfterStep, readAhead, attempts, restart, entryReplica, waitForReady, overload,
-	unstoredReply, sharedHeader, reservedField,
+	changedWrite, loggedError, repeatedHandler, ownRejection, failedAfterWrite, failedAfterStep, readAhead, attempts,
+	restart, entryReplica, waitForReady, overload, unstoredReply, sharedHeader, reservedField,
 }
 
 var (
@@ -67,9 +67,24 @@ var (
 			"write, and neither must a client interceptor after Understudy's.",
 		"Backups execute the bytes that the client sent them.",
 	}
+	loggedError = Difference{
+		"Server interceptors receive only the status of a deterministic or primary-only write, or of an ordered " +
+			"stream, and not its Go error.",
+		"A retry at another replica must get the same result.",
+	}
+	repeatedHandler = Difference{
+		"A server interceptor can run only a read or a failed ordinary handler again. A replicated one must " +
+			"neither repeat an ordinary handler nor hide its error.",
+		"A call commits one run.",
+	}
+	ownRejection = Difference{
+		"No interceptor can [replace](../guides/interceptors.md#translate-and-mask-errors) a rejection by the " +
+			"library, or the stored error of an ordinary handler.",
+		"Clients retry by those results.",
+	}
 	failedAfterWrite = Difference{
-		"If a server interceptor fails a successful write with `Unavailable` or `ResourceExhausted`, the " +
-			"caller receives `Unknown`.",
+		"If a server interceptor fails a successful write with `Unavailable` or `ResourceExhausted`, or refuses " +
+			"one that has an idempotency key, the caller receives `Unknown`.",
 		"Those codes promise that a call was not executed.",
 	}
 	failedAfterStep = Difference{
@@ -155,7 +170,7 @@ func (s Script) isValid() bool {
 		if s.ClientInterceptor == "validator" && s.InnerClient && mayBeTooLarge { // the limit precedes the attempts
 			return false
 		}
-		if !s.definesProgram(c) || !s.definesToken(c) {
+		if !s.definesProgram(c) || !s.definesToken(c) || !s.definesChain(c) {
 			return false
 		}
 		if c.Result.Panic && !s.has("recovery") {

@@ -3,6 +3,7 @@ package differential
 import (
 	"context"
 	"net/netip"
+	"slices"
 	"strings"
 	"sync"
 	"time"
@@ -116,10 +117,8 @@ var serverInterceptors = map[string]func() serverInterceptor{
 	},
 	"nil reply": func() serverInterceptor {
 		return serverInterceptor{
-			unary: after(func(*message) any { return nil }),
-			stream: func(srv any, ss grpc.ServerStream, _ *grpc.StreamServerInfo, next grpc.StreamHandler) error {
-				return next(srv, ss)
-			},
+			unary:  after(func(*message) any { return nil }),
+			stream: passStream,
 		}
 	},
 }
@@ -134,28 +133,39 @@ func (s Script) serverOptions() []grpc.ServerOption {
 		opts = append(opts, grpc.MaxSendMsgSize(s.MaxSend))
 	}
 	if s.hasCredentials() {
-		check := before(checkTokens)
-		opts = append(opts, grpc.ChainUnaryInterceptor(selector.UnaryServerInterceptor(check.unary, scriptedMethods)),
-			grpc.ChainStreamInterceptor(selector.StreamServerInterceptor(check.stream, scriptedMethods)))
+		check := before(checkTokens).scripted()
+		opts = append(opts, grpc.ChainUnaryInterceptor(check.unary), grpc.ChainStreamInterceptor(check.stream))
 	}
 	for i, name := range s.ServerInterceptors {
-		newInterceptor := serverInterceptors[name]
-		switch name {
-		case generatedInterceptor:
-			newInterceptor = s.programInterceptor
-		case authzInterceptor:
-			newInterceptor = newAuthz
-		}
-		interceptor := newInterceptor()
-		unary := selector.UnaryServerInterceptor(interceptor.unary, scriptedMethods)
-		stream := selector.StreamServerInterceptor(interceptor.stream, scriptedMethods)
+		named := s.newInterceptor(name).scripted()
 		if i == 0 && s.OuterServer {
-			opts = append(opts, grpc.UnaryInterceptor(unary), grpc.StreamInterceptor(stream))
+			opts = append(opts, grpc.UnaryInterceptor(named.unary), grpc.StreamInterceptor(named.stream))
 		} else {
-			opts = append(opts, grpc.ChainUnaryInterceptor(unary), grpc.ChainStreamInterceptor(stream))
+			opts = append(opts, grpc.ChainUnaryInterceptor(named.unary), grpc.ChainStreamInterceptor(named.stream))
 		}
 	}
 	return opts
+}
+
+// newInterceptor returns the interceptor for a name in s.ServerInterceptors.
+func (s Script) newInterceptor(name string) serverInterceptor {
+	switch {
+	case name == generatedInterceptor:
+		return s.programInterceptor()
+	case name == authzInterceptor:
+		return newAuthz()
+	case slices.Contains(linkNames, name):
+		return links[name]
+	}
+	return serverInterceptors[name]()
+}
+
+// scripted restricts i to the methods of the script.
+func (i serverInterceptor) scripted() serverInterceptor {
+	return serverInterceptor{
+		selector.UnaryServerInterceptor(i.unary, scriptedMethods),
+		selector.StreamServerInterceptor(i.stream, scriptedMethods),
+	}
 }
 
 var scriptedMethods = selector.MatchFunc(func(_ context.Context, c interceptors.CallMeta) bool {

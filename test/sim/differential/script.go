@@ -32,10 +32,14 @@ type Script struct {
 	MaxRecv int  `json:",omitempty"` // grpc.MaxRecvMsgSize; 0 for the default
 	MaxSend int  `json:",omitempty"` // grpc.MaxSendMsgSize; 0 for the default
 
-	// ServerInterceptors are keys of serverInterceptors, or "authz". With OuterServer, the first is
-	// installed by grpc.UnaryInterceptor and grpc.StreamInterceptor, before all chained ones.
+	// ServerInterceptors are keys of serverInterceptors or links, or "authz". With OuterServer, the
+	// first is installed by grpc.UnaryInterceptor and grpc.StreamInterceptor, before all chained
+	// ones.
 	ServerInterceptors []string `json:",omitempty"`
 	OuterServer        bool     `json:",omitempty"`
+	// Replicated are keys of links. They are replicated interceptors, or the innermost of a plain
+	// server.
+	Replicated []string `json:",omitempty"`
 	// Program runs where ServerInterceptors has the name "program".
 	Program Program `json:",omitzero"`
 	// Telemetry adds gRPC's OpenTelemetry plugin to the server, after those interceptors.
@@ -163,6 +167,8 @@ type Result struct {
 	Length  int    `json:",omitempty"` // of the text that is appended to the status message
 	Details bool   `json:",omitempty"`
 	Plain   bool   `json:",omitempty"` // an error that is not a status
+	Domain  bool   `json:",omitempty"` // the plain error wraps errDomain
+	Once    bool   `json:",omitempty"` // the handler succeeds when retryLink calls it again
 	Panic   bool   `json:",omitempty"` // requires the interceptor "recovery"
 	NoReply bool   `json:",omitempty"` // the handler of an upload succeeds without a response
 }
@@ -217,6 +223,7 @@ func (s Script) String() string {
 
 func (s Script) clone() Script {
 	s.ServerInterceptors = slices.Clone(s.ServerInterceptors)
+	s.Replicated = slices.Clone(s.Replicated)
 	s.Program = Program{slices.Clone(s.Program.Before), slices.Clone(s.Program.After)}
 	s.Calls = slices.Clone(s.Calls)
 	for i := range s.Calls {

@@ -32,6 +32,7 @@ func shrink(s Script, budget int, fails func(Script) bool) Script {
 func simplifications(s *Script) []func() {
 	edits := deletions(&s.Calls)
 	edits = append(edits, deletions(&s.ServerInterceptors)...)
+	edits = append(edits, deletions(&s.Replicated)...)
 	edits = append(edits, deletions(&s.Program.Before)...)
 	edits = append(edits, deletions(&s.Program.After)...)
 	edits = append(edits,
