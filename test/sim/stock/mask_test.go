@@ -76,28 +76,25 @@ func wantSomeShed(t *testing.T, what string, errs []error) {
 	}
 }
 
-// The writes queue behind a slow one, until the primary or the entry replica sheds them.
+// The writes queue behind a slow one, until they exceed their share of the entry replica's memory.
 func TestSheddingOfADeterministicWritePassesAMask(t *testing.T) {
 	behindMasks(t, func(t *testing.T, c *understudytest.Cluster) {
-		for name, conn := range map[string]*grpc.ClientConn{
-			"library": c.Dial("library"), "stock": c.DialStock("stock", []int{1}),
-		} {
-			slow := async(func() string { return call(conn, "Add", "slow") })
-			time.Sleep(time.Second / 10)
+		conn := c.DialStock("stock", []int{1})
+		slow := async(func() string { return call(conn, "Add", "slow") })
+		time.Sleep(time.Second / 10)
 
-			const calls = 60
-			ctx := withMetadata("padding", strings.Repeat("x", 256<<10))
-			results := make(chan error)
-			for range calls {
-				go func() { results <- conn.Invoke(ctx, "/stock.Ledger/Add", new(emptypb.Empty), new(emptypb.Empty)) }()
-			}
-			var errs []error
-			for range calls {
-				errs = append(errs, <-results)
-			}
-			<-slow
-			wantSomeShed(t, name, errs)
+		const calls = 60
+		ctx := withMetadata("padding", strings.Repeat("x", 256<<10))
+		results := make(chan error)
+		for range calls {
+			go func() { results <- conn.Invoke(ctx, "/stock.Ledger/Add", new(emptypb.Empty), new(emptypb.Empty)) }()
 		}
+		var errs []error
+		for range calls {
+			errs = append(errs, <-results)
+		}
+		<-slow
+		wantSomeShed(t, "writes", errs)
 	})
 }
 
