@@ -23,9 +23,9 @@ func newDev(flags *globalFlags) *cobra.Command {
 		Long: `dev runs an embedded etcd on the loopback address in --etcd, and the status page, until interrupted.
 It then deletes etcd's data. The build tag noetcd omits the etcd server.
 
-It also runs COMMAND three times, as the replicas a, b and c. COMMAND must call server.Main, which
-dev configures through the environment. dev prints each replica's role and process ID, and restarts
-a replica that exits.
+It also runs COMMAND three times, as the replicas a, b and c. COMMAND must call server.Main or
+server.ParseFlags, because dev configures it through the environment. dev prints each replica's role
+and process ID, and restarts a replica that exits.
 
 Without COMMAND, start replicas yourself: with the flags -dev and -etcd, or with
 replica.WithDevelopment. For one process without replication, go run . -dev needs no etcd.`,

@@ -115,7 +115,7 @@ func (s *supervisor) supervise(ctx context.Context, r devReplica, started chan<-
 			}
 		})
 		if !wasReady {
-			started <- cmp.Or(err, fmt.Errorf("%s exited; it must call server.Main", s.command[0]))
+			started <- cmp.Or(err, fmt.Errorf("%s exited; it must call server.Main or server.New", s.command[0]))
 			return
 		}
 		if ctx.Err() != nil {
