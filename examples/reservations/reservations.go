@@ -1,13 +1,14 @@
 // Package reservations is a reservation service with ordinary handlers. They read the clock, create
-// UUIDs and take the user from an interceptor, as in any gRPC service.
+// UUIDs, take the user from an interceptor and return Go errors, as in any gRPC service.
 package reservations
 
 import (
 	"context"
+	"errors"
+	"fmt"
 	"time"
 
 	"github.com/google/uuid"
-	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/timestamppb"
@@ -31,15 +32,19 @@ var (
 	Tables = []understudy.Declaration{events, reservations, holdEnd.Handle(endHold)}
 )
 
-// Register registers the service.
-func Register(s grpc.ServiceRegistrar) { pb.RegisterReservationsServer(s, service{}) }
+// The errors that callers may learn of. An interceptor gives them their codes.
+var (
+	errSoldOut  = errors.New("too few seats are free")
+	errNotFound = errors.New("you have no such reservation")
+)
 
-type service struct {
+// Service implements the gRPC service.
+type Service struct {
 	pb.UnimplementedReservationsServer
 }
 
 // Reserve holds seats until the caller confirms them, or the hold ends.
-func (service) Reserve(ctx context.Context, req *pb.ReserveRequest) (*pb.Reservation, error) {
+func (Service) Reserve(ctx context.Context, req *pb.ReserveRequest) (*pb.Reservation, error) {
 	hold := req.Hold.AsDuration()
 	if req.Event == "" || req.Seats == 0 || hold <= 0 || hold > maxHold {
 		return nil, status.Errorf(codes.InvalidArgument, "name an event, seats and a hold of at most %v", maxHold)
@@ -47,7 +52,7 @@ func (service) Reserve(ctx context.Context, req *pb.ReserveRequest) (*pb.Reserva
 
 	event, _ := events.Get(ctx, understudy.Key(req.Event))
 	if req.Seats > capacity-event.Taken {
-		return nil, status.Errorf(codes.FailedPrecondition, "only %d seats are free", capacity-event.Taken)
+		return nil, fmt.Errorf("event %q has %d taken seats: %w", req.Event, event.Taken, errSoldOut)
 	}
 	event.Taken += req.Seats
 	events.Put(ctx, understudy.Key(req.Event), event)
@@ -63,11 +68,11 @@ func (service) Reserve(ctx context.Context, req *pb.ReserveRequest) (*pb.Reserva
 }
 
 // Confirm ends the hold of a reservation, and keeps its seats.
-func (service) Confirm(ctx context.Context, req *pb.ConfirmRequest) (*pb.Reservation, error) {
+func (Service) Confirm(ctx context.Context, req *pb.ConfirmRequest) (*pb.Reservation, error) {
 	key := understudy.Key(User(ctx), req.Id)
 	r, found := reservations.Get(ctx, key)
 	if !found {
-		return nil, status.Error(codes.NotFound, "you have no such reservation")
+		return nil, errNotFound
 	}
 
 	r.HoldEnd = nil
@@ -88,7 +93,7 @@ func endHold(ctx context.Context, key understudy.Path) error {
 }
 
 // List returns the caller's reservations.
-func (service) List(ctx context.Context, _ *pb.ListRequest) (*pb.ListResponse, error) {
+func (Service) List(ctx context.Context, _ *pb.ListRequest) (*pb.ListResponse, error) {
 	list := new(pb.ListResponse)
 	for _, r := range reservations.Scan(ctx, understudy.Key(User(ctx))) {
 		list.Reservations = append(list.Reservations, r)
@@ -97,7 +102,7 @@ func (service) List(ctx context.Context, _ *pb.ListRequest) (*pb.ListResponse, e
 }
 
 // GetEvent returns the number of taken seats.
-func (service) GetEvent(ctx context.Context, req *pb.GetEventRequest) (*pb.Event, error) {
+func (Service) GetEvent(ctx context.Context, req *pb.GetEventRequest) (*pb.Event, error) {
 	event, _ := events.Get(ctx, understudy.Key(req.Event))
 	return event, nil
 }

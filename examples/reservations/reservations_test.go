@@ -28,12 +28,13 @@ func TestMain(m *testing.M) {
 
 var tokens = Tokens{"ada": "secret1", "bob": "secret2"}
 
+func register(s grpc.ServiceRegistrar) { pb.RegisterReservationsServer(s, Service{}) }
+
 var options = []understudytest.Option{
 	understudytest.Tables(Tables...),
 	understudytest.OrdinaryHandlers(),
 	understudytest.ServerOptions(tokens.Interceptors()),
-	understudytest.ReplicaOptions(tokens.ReplicaOptions()...),
-	understudytest.ReplicaOptions(replica.WithStockClients()),
+	understudytest.ReplicaOptions(replica.WithStockClients(), replica.WithPrincipal(User)),
 	understudytest.ClientOptions(transport.WithPrincipal(User)),
 }
 
@@ -74,7 +75,7 @@ func wantList(ctx context.Context, t *testing.T, s pb.ReservationsClient, want .
 
 func TestOnlyConfirmedSeatsOutlastTheirHold(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		u := understudytest.NewUnit(t, Register, options...)
+		u := understudytest.NewUnit(t, register, options...)
 		ctx, s := dial(t, u.Cluster, "ada")
 		_, err := s.Reserve(ctx, seats(0))
 		wantCode(t, err, codes.InvalidArgument)
@@ -84,6 +85,9 @@ func TestOnlyConfirmedSeatsOutlastTheirHold(t *testing.T) {
 		wantCode(t, err, codes.OK)
 		_, err = s.Reserve(ctx, seats(1))
 		wantCode(t, err, codes.FailedPrecondition)
+		if got := status.Convert(err).Message(); got != errSoldOut.Error() {
+			t.Errorf("the caller has received %q, want only %q", got, errSoldOut)
+		}
 		kept, err = s.Confirm(ctx, &pb.ConfirmRequest{Id: kept.Id})
 		wantCode(t, err, codes.OK)
 
@@ -97,7 +101,7 @@ func TestOnlyConfirmedSeatsOutlastTheirHold(t *testing.T) {
 
 func TestUserCannotSeeOrConfirmTheReservationOfAnother(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		u := understudytest.NewUnit(t, Register, options...)
+		u := understudytest.NewUnit(t, register, options...)
 		asAda, ada := dial(t, u.Cluster, "ada")
 		asBob, bob := dial(t, u.Cluster, "bob")
 		r, err := ada.Reserve(asAda, seats(2))
@@ -117,7 +121,7 @@ func TestUserCannotSeeOrConfirmTheReservationOfAnother(t *testing.T) {
 // A second run of the handler would create another UUID.
 func TestRetryAfterAFailoverReturnsTheSameReservation(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := understudytest.New(t, 3, Register, options...)
+		c := understudytest.New(t, 3, register, options...)
 		conn := c.DialStock("ada", []int{(c.Primary() + 1) % 3}, grpc.WithPerRPCCredentials(bearer(tokens["ada"])))
 		s := pb.NewReservationsClient(conn)
 		ctx := metadata.AppendToOutgoingContext(t.Context(), "idempotency-key", "order-1")

@@ -11,7 +11,7 @@ import (
 	"time"
 )
 
-// A main function that connects to something before server.Main has read its flags would fail here.
+// A main function that connects to something before it has read its flags would fail here.
 func TestServersNeedNoEnvironmentForHelpAndExport(t *testing.T) {
 	if testing.Short() {
 		t.Skip("builds every server")
@@ -19,7 +19,7 @@ func TestServersNeedNoEnvironmentForHelpAndExport(t *testing.T) {
 
 	servers := findServers(t)
 	if len(servers) == 0 {
-		t.Fatal("found no command that calls server.Main")
+		t.Fatal("found no command that calls server.Main or server.ParseFlags")
 	}
 
 	for dir, source := range servers {
@@ -37,7 +37,7 @@ func TestServersNeedNoEnvironmentForHelpAndExport(t *testing.T) {
 	}
 }
 
-// findServers returns the source text of each command that calls server.Main, by directory.
+// findServers returns the source text of each command with the flags of a server, by directory.
 func findServers(t *testing.T) map[string]string {
 	const format = `{{if eq .Name "main"}}{{range .GoFiles}}{{$.Dir}}/{{println .}}{{end}}{{end}}`
 	sources := map[string]string{}
@@ -51,7 +51,7 @@ func findServers(t *testing.T) map[string]string {
 	}
 
 	for dir, source := range sources {
-		if !strings.Contains(source, "server.Main(") {
+		if !strings.Contains(source, "server.Main(") && !strings.Contains(source, "server.ParseFlags(") {
 			delete(sources, dir)
 		}
 	}

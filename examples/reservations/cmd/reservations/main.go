@@ -3,23 +3,35 @@
 package main
 
 import (
+	"context"
+	"log"
 	"os"
-	"strings"
+	"os/signal"
+	"syscall"
+
+	"google.golang.org/grpc"
 
 	"github.com/understudy-rpc/understudy/examples/reservations"
+	pb "github.com/understudy-rpc/understudy/examples/reservations/reservationspb"
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/server"
 )
 
 func main() {
-	tokens := reservations.Tokens{}
-	for entry := range strings.FieldsSeq(os.Getenv("RESERVATIONS_TOKENS")) {
-		user, token, _ := strings.Cut(entry, "=")
-		tokens[user] = token
+	tokens := reservations.ParseTokens(os.Getenv("RESERVATIONS_TOKENS"))
+	n, err := server.New(server.ParseFlags("reservations"), replica.Tables(reservations.Tables...),
+		server.WithOrdinaryHandlers(), server.WithProcessTuning(),
+		server.WithUser(tokens.Authenticate, reservations.User))
+	if err != nil {
+		log.Fatal(err)
 	}
 
-	server.Main("reservations", replica.Tables(reservations.Tables...), reservations.Register,
-		server.WithOrdinaryHandlers(),
-		server.WithServerOptions(tokens.Interceptors()),
-		server.WithReplicaOptions(tokens.ReplicaOptions()...))
+	s := grpc.NewServer(n.ServerOptions(tokens.Interceptors())...)
+	pb.RegisterReservationsServer(n.Registrar(s), reservations.Service{})
+
+	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
+	defer stop()
+	if err := n.Serve(ctx, s); err != nil {
+		log.Fatal(err)
+	}
 }
