@@ -1,4 +1,4 @@
-# Suite: Runs the reservations example with TLS and journals, and kills the primary and then all replicas for DURATION (30s).
+# Suite: Runs the reservations example with TLS and journals, and restarts and kills its replicas under load for DURATION (30s).
 # Duration: 1 minute
 # Needs: Go
 # Runs: weekly

@@ -2,11 +2,13 @@ package reservations
 
 import (
 	"bytes"
-	"encoding/json"
+	"errors"
 	"flag"
 	"fmt"
 	"io/fs"
 	"os"
+	"os/exec"
+	"path/filepath"
 	"slices"
 	"strings"
 	"sync"
@@ -19,95 +21,149 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/understudy-rpc/understudy/examples/reservations/reservationspb"
+	"github.com/understudy-rpc/understudy/internal/testutil/process"
 )
 
-var duration = flag.Duration("duration", 0, "repeat the kills for at least this long, and at most 10 minutes")
+var duration = flag.Duration("duration", 0, "repeat the faults for at least this long, and at most 10 minutes")
 
 const callersPerUser = 2
 
-func TestReservationsSurviveKillsAndPanics(t *testing.T) {
+func TestReservationsSurviveRestartsKillsAndErrors(t *testing.T) {
 	if testing.Short() {
 		t.Skip("builds two programs, and starts etcd and three replicas")
 	}
 
 	ada := newUser("ada")
 	bob := newUser("bob")
+	users := []*user{ada, bob}
 	t.Setenv("RESERVATIONS_TOKENS", fmt.Sprintf("ada=%s bob=%s", ada.token, bob.token))
+	secrets := []string{secret, ada.token, bob.token}
+
 	s := newSite(t)
+	s.checkStandalone(ada)
+	s.startGroup()
 	s.dialLibrary(ada)
 	s.dialStock(bob, s.replicas, grpc.WithUnaryInterceptor(retryWithKey))
 
-	// The timer of this hold must survive the kills, or fire among them.
+	// The timer of this hold must survive the faults, or fire among them.
 	_, err := ada.Reserve(t.Context(), oneSeat("expires", 2*time.Second))
 	check(t, err)
 
-	acknowledged := s.killUnderLoad(ada, bob)
+	for began := time.Now(); ; {
+		s.underLoad(users, func() {
+			s.killPrimary(users, secrets)
+			s.restartEach(users, secrets)
+		})
+
+		// Without this option, a call fails with Unavailable while the whole group is down.
+		s.underLoad(users, func() {
+			kill(s.replicas...)
+			s.start(s.replicas...)
+		}, grpc.WaitForReady(true))
+		if time.Since(began) >= *duration {
+			break
+		}
+	}
 	s.await(func() error { return checkTaken(t, ada, "expires", 0) })
 	s.checkPanics(ada, bob)
 
-	for u, want := range acknowledged {
-		checkReservations(t, u, want)
+	for _, u := range users {
+		checkReservations(t, u, u.booked())
+		check(t, u.provokeErrors(t.Context()))
 	}
-	checkCannotConfirm(t, ada, acknowledged[bob])
-	checkCannotConfirm(t, bob, acknowledged[ada])
+	check(t, checkTaken(t, ada, maskedEvent, 0))
+	check(t, checkTaken(t, ada, translatedEvent, 0))
+	checkCannotConfirm(t, ada, bob.booked())
+	checkCannotConfirm(t, bob, ada.booked())
+
+	snapshots := t.TempDir()
+	_, err = s.ctl("snapshot", "save", service, filepath.Join(snapshots, "state.snap"))
+	check(t, err)
+	checkFiles(t, "the snapshot", snapshots, secrets)
 
 	kill(s.replicas...)
+	var logs string
 	for _, n := range s.replicas {
-		checkJournal(t, n, acknowledged[bob], ada.token, bob.token)
+		checkFiles(t, "the journal of "+n.spec.Name, n.journal, secrets)
+		logs += s.readLog(n)
+	}
+	if !strings.Contains(logs, `masked an error err="dial `+secret) {
+		t.Error("no interceptor has received the handler's error with the secret")
 	}
 }
 
-// killUnderLoad kills the primary and then all replicas, while the users book seats. It returns
-// what was acknowledged to each.
-func (s *site) killUnderLoad(users ...*user) map[*user][]*pb.Reservation {
-	var mu sync.Mutex
-	acknowledged := map[*user][]*pb.Reservation{}
+// checkStandalone runs the program with -dev and no other process, and makes a call.
+func (s *site) checkStandalone(u *user) {
+	t := s.t
+	addr, err := process.FreeAddr()
+	check(t, err)
+	p, err := process.Start(process.Spec{Name: "standalone", Program: filepath.Join(s.bin, service),
+		Args: []string{"-dev", "-listen", addr}})
+	check(t, err)
+	defer p.KillAndWait()
+	check(t, p.AwaitStart(t.Context(), awaitTimeout))
 
+	out, err := exec.CommandContext(t.Context(), filepath.Join(s.bin, "understudyctl"), "call", "--seeds", addr,
+		service, "Reserve", `{"event": "opera", "seats": 2, "hold": "600s"}`,
+		"--principal", u.name, "--header", "authorization=Bearer "+u.token).CombinedOutput()
+	if err != nil || !strings.Contains(string(out), `"`+u.name+`"`) {
+		t.Fatalf("the standalone replica has returned %v:\n%s", err, out)
+	}
+	s.stop(&node{process: p})
+}
+
+// underLoad calls faults while the users book seats with opts, and lets them continue afterwards.
+func (s *site) underLoad(users []*user, faults func(), opts ...grpc.CallOption) {
 	var callers sync.WaitGroup
 	stop := make(chan struct{})
 	defer callers.Wait()
 	defer close(stop)
 	for _, u := range users {
-		for i := range callersPerUser {
+		for range callersPerUser {
 			callers.Go(func() {
-				all, err := u.book(s.t.Context(), i, stop)
-				if err != nil {
+				if err := u.book(s.t.Context(), stop, opts...); err != nil {
 					s.t.Error(err)
 				}
-
-				mu.Lock()
-				defer mu.Unlock()
-				acknowledged[u] = append(acknowledged[u], all...)
 			})
 		}
 	}
 
 	s.awaitProgress(users)
-	for began := time.Now(); ; {
-		primary := s.awaitPrimary()
-		kill(primary)
-		s.awaitProgress(users)
-		s.start(primary)
-		s.awaitPrimary()
+	faults()
+	s.awaitProgress(users)
+	s.awaitPrimary()
+}
 
-		kill(s.replicas...)
-		s.start(s.replicas...)
+// killPrimary kills the primary, and restarts it once its successor serves.
+func (s *site) killPrimary(users []*user, secrets []string) {
+	primary := s.awaitPrimary()
+	kill(primary)
+	checkFiles(s.t, "the journal of the killed primary", primary.journal, secrets)
+	s.awaitProgress(users)
+	s.start(primary)
+}
+
+// restartEach does a rolling restart. The first stop is that of the primary, which must hand over.
+func (s *site) restartEach(users []*user, secrets []string) {
+	first := slices.Index(s.replicas, s.awaitPrimary())
+	for _, n := range slices.Concat(s.replicas[first:], s.replicas[:first]) {
+		s.stop(n)
+		checkFiles(s.t, "the checkpoint of "+n.spec.Name, n.journal, secrets)
 		s.awaitProgress(users)
-		if time.Since(began) >= *duration {
-			return acknowledged
-		}
+		s.start(n)
+		s.awaitPrimary()
 	}
 }
 
 // awaitProgress waits for more reservations of each user than can have been in flight.
 func (s *site) awaitProgress(users []*user) {
 	for _, u := range users {
-		want := u.booked.Load() + 5*callersPerUser
+		want := len(u.booked()) + 5*callersPerUser
 		s.await(func() error {
 			if s.t.Failed() {
 				s.t.FailNow()
 			}
-			if got := u.booked.Load(); got < want {
+			if got := len(u.booked()); got < want {
 				return fmt.Errorf("%s has made %d reservations, want %d", u.name, got, want)
 			}
 			return nil
@@ -167,7 +223,7 @@ func (s *site) checkPanics(library, stock *user) {
 
 	for i, u := range callers {
 		_, err := u.Reserve(t.Context(), oneSeat(buggyEvent, longHold))
-		if got := status.Convert(err); got.Code() != codes.Internal || got.Message() != "internal error" {
+		if !errors.Is(err, errMasked) {
 			t.Errorf("caller %d: got %v, want the error of the recovery interceptor", i, err)
 		}
 
@@ -178,7 +234,7 @@ func (s *site) checkPanics(library, stock *user) {
 	}
 
 	for _, stack := range s.recoveredStacks() {
-		if !strings.Contains(stack, "reservations.service.Reserve") {
+		if !strings.Contains(stack, "reservations.Service.Reserve") {
 			t.Errorf("the recovery interceptor has a stack without the handler:\n%s", stack)
 		}
 	}
@@ -189,26 +245,26 @@ func (s *site) checkPanics(library, stock *user) {
 func (s *site) recoveredStacks() (stacks []string) {
 	for _, n := range s.replicas {
 		for line := range strings.Lines(s.readLog(n)) {
-			if !strings.Contains(line, `"recovered from a panic"`) {
+			_, record, isPanic := strings.Cut(line, "recovered from a panic ")
+			if !isPanic {
 				continue
 			}
 
-			var record struct{ Panic, Stack string }
-			check(s.t, json.Unmarshal([]byte(line), &record))
-			if record.Panic != buggyEvent {
-				s.t.Errorf("the recovery interceptor has received the value %q, want %q", record.Panic, buggyEvent)
+			value, stack, _ := strings.Cut(record, " stack=")
+			if want := fmt.Sprintf("panic=%q", buggyEvent); value != want {
+				s.t.Errorf("the recovery interceptor has logged %s, want %s", value, want)
 			}
-			stacks = append(stacks, record.Stack)
+			stacks = append(stacks, stack)
 		}
 	}
 	return stacks
 }
 
-// checkJournal searches a stopped replica's journal for the tokens. It must find a reservation,
-// because a search of encoded data would prove nothing.
-func checkJournal(t *testing.T, n *node, reservations []*pb.Reservation, tokens ...string) {
+// checkFiles searches the files below path for the secrets. It must find the text of a translated
+// error, which is stored where a secret would be, because a search of encoded data proves nothing.
+func checkFiles(t *testing.T, what, path string, secrets []string) {
 	var content []byte
-	dir := os.DirFS(n.journal)
+	dir := os.DirFS(path)
 	check(t, fs.WalkDir(dir, ".", func(name string, entry fs.DirEntry, err error) error {
 		if err != nil || !entry.Type().IsRegular() {
 			return err
@@ -218,13 +274,12 @@ func checkJournal(t *testing.T, n *node, reservations []*pb.Reservation, tokens 
 		return err
 	}))
 
-	isStored := func(r *pb.Reservation) bool { return bytes.Contains(content, []byte(r.Id)) }
-	if !slices.ContainsFunc(reservations, isStored) {
-		t.Errorf("the journal of %s has no readable reservation", n.spec.Name)
+	if public := status.Convert(errTranslated).Message(); !bytes.Contains(content, []byte(public)) {
+		t.Errorf("%s has no readable error", what)
 	}
-	for _, token := range tokens {
-		if bytes.Contains(content, []byte(token)) {
-			t.Errorf("the journal of %s contains a token", n.spec.Name)
+	for _, text := range secrets {
+		if bytes.Contains(content, []byte(text)) {
+			t.Errorf("%s contains %q", what, text)
 		}
 	}
 }

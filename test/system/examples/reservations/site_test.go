@@ -40,13 +40,18 @@ type node struct {
 	process            *process.Process
 }
 
-// newSite builds the programs, and returns once the group is healthy.
+// newSite builds the programs.
 func newSite(t *testing.T) *site {
 	s := &site{t: t, ca: testcert.NewCA(t), bin: t.TempDir()}
 	s.operator = s.ca.Issue(t.TempDir(), "operator", "operator")
-	s.build("examples", "-overlay", plantBug(t), "./reservations/cmd/reservations")
+	s.build("examples", "-overlay", plantBugs(t), "./reservations/cmd/reservations")
 	s.build("cmd/understudyctl", ".")
+	return s
+}
 
+// startGroup starts etcd and the replicas, and returns once the group is healthy.
+func (s *site) startGroup() {
+	t := s.t
 	etcd, err := etcdnode.Start(t.Context(), etcdnode.Config{})
 	check(t, err)
 	t.Cleanup(func() { check(t, etcd.Stop()) })
@@ -58,27 +63,46 @@ func newSite(t *testing.T) *site {
 		s.addReplica(name)
 	}
 	s.awaitPrimary()
-	return s
 }
 
-// buggyEvent is the event for which Reserve panics, after it has made all its writes.
-const buggyEvent = "planted bug"
+// The events for which Reserve fails, after it has made all its writes.
+const (
+	buggyEvent      = "planted bug"         // it panics
+	maskedEvent     = "planted error"       // it returns an unknown error with the secret
+	translatedEvent = "planted known error" // it wraps a known error in a text with the secret
+)
 
-// plantBug returns a file for go build -overlay that adds the panic, because the example has none.
-func plantBug(t *testing.T) string {
+// secret is in the errors of the handler, and in no request.
+const secret = "postgres://shop:hunter2@db"
+
+const plantedBugs = `
+func (Service) Reserve(ctx context.Context, req *pb.ReserveRequest) (_ *pb.Reservation, err error) {
+	defer func() {
+		switch req.Event {
+		case %q:
+			panic(req.Event)
+		case %q:
+			err = errors.New("dial %[4]s")
+		case %[3]q:
+			err = fmt.Errorf("ask %[4]s: %%w", errSoldOut)
+		}
+	}()`
+
+// plantBugs returns a file for go build -overlay that adds the failures, as the example has none.
+func plantBugs(t *testing.T) string {
 	path, err := filepath.Abs(filepath.Join(root, "examples/reservations/reservations.go"))
 	check(t, err)
 	source, err := os.ReadFile(path)
 	check(t, err)
 
-	header := regexp.MustCompile(`(?m)^func \(service\) Reserve\(.*{$`)
+	header := regexp.MustCompile(`(?m)^func \(Service\) Reserve\(.*{$`)
 	if !header.Match(source) {
 		t.Fatalf("%s has no line that matches %s", path, header)
 	}
-	bug := fmt.Sprintf("$0 defer func() { if req.Event == %q { panic(req.Event) } }()", buggyEvent)
+	bugs := fmt.Sprintf(plantedBugs, buggyEvent, maskedEvent, translatedEvent, secret)
 
 	changed := filepath.Join(t.TempDir(), "reservations.go")
-	check(t, os.WriteFile(changed, header.ReplaceAll(source, []byte(bug)), 0o600))
+	check(t, os.WriteFile(changed, header.ReplaceAllLiteral(source, []byte(bugs)), 0o600))
 	overlay, err := json.Marshal(map[string]any{"Replace": map[string]string{path: changed}})
 	check(t, err)
 	check(t, os.WriteFile(changed+".json", overlay, 0o600))
@@ -137,6 +161,13 @@ func kill(nodes ...*node) {
 	for _, n := range nodes {
 		<-n.process.Done
 	}
+}
+
+// stop stops a replica with SIGTERM, and fails the test unless it exits with code 0.
+func (s *site) stop(n *node) {
+	check(s.t, n.process.Terminate())
+	<-n.process.Done
+	check(s.t, n.process.Err)
 }
 
 func (s *site) readLog(n *node) string {

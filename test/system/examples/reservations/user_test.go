@@ -5,10 +5,11 @@ import (
 	"context"
 	"crypto/rand"
 	"crypto/tls"
+	"errors"
 	"fmt"
 	"path/filepath"
 	"slices"
-	"sync/atomic"
+	"sync"
 	"time"
 
 	"google.golang.org/grpc"
@@ -20,10 +21,9 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/durationpb"
 
+	"github.com/understudy-rpc/understudy/examples/reservations"
 	pb "github.com/understudy-rpc/understudy/examples/reservations/reservationspb"
 	"github.com/understudy-rpc/understudy/internal/testutil/process"
-	"github.com/understudy-rpc/understudy/server/client"
-	"github.com/understudy-rpc/understudy/transport"
 )
 
 // A user is a client with a token. It also provides its connection's per-RPC credentials.
@@ -31,7 +31,8 @@ type user struct {
 	pb.ReservationsClient
 	name, token string
 
-	booked atomic.Int64 // the number of acknowledged reservations
+	mu           sync.Mutex
+	acknowledged []*pb.Reservation
 }
 
 func newUser(name string) *user { return &user{name: name, token: rand.Text()} }
@@ -42,11 +43,9 @@ func (u *user) GetRequestMetadata(context.Context, ...string) (map[string]string
 
 func (*user) RequireTransportSecurity() bool { return true }
 
-// dialLibrary connects u through the library. Its calls wait for a group that is down.
+// dialLibrary connects u with the example's own function, which the README shows.
 func (s *site) dialLibrary(u *user) {
-	conn, err := client.Config{Etcd: s.etcd, TLS: s.issueClientCertificate()}.Dial(service,
-		client.WithTransportOptions(transport.WithPrincipal(func(context.Context) string { return u.name })),
-		client.WithDialOptions(grpc.WithPerRPCCredentials(u), grpc.WithDefaultCallOptions(grpc.WaitForReady(true))))
+	conn, err := reservations.Dial(s.etcd, u.name, s.clientCredentials(), grpc.WithPerRPCCredentials(u))
 	check(s.t, err)
 	s.t.Cleanup(func() { _ = conn.Close() }) // the replicas may have stopped
 	u.ReservationsClient = pb.NewReservationsClient(conn)
@@ -54,11 +53,6 @@ func (s *site) dialLibrary(u *user) {
 
 // dialStock connects u with plain gRPC. Its calls enter at each of the nodes in turn.
 func (s *site) dialStock(u *user, nodes []*node, opts ...grpc.DialOption) {
-	dir := s.issueClientCertificate()
-	pair, err := tls.LoadX509KeyPair(filepath.Join(dir, "tls.crt"), filepath.Join(dir, "tls.key"))
-	check(s.t, err)
-	creds := credentials.NewTLS(&tls.Config{Certificates: []tls.Certificate{pair}, RootCAs: s.ca.Pool()})
-
 	var state resolver.State
 	for _, n := range nodes {
 		state.Addresses = append(state.Addresses, resolver.Address{Addr: n.addr})
@@ -67,15 +61,21 @@ func (s *site) dialStock(u *user, nodes []*node, opts ...grpc.DialOption) {
 	addresses.InitialState(state)
 
 	conn, err := grpc.NewClient("replicas:///"+service, append(opts, grpc.WithResolvers(addresses),
-		grpc.WithTransportCredentials(creds), grpc.WithPerRPCCredentials(u),
+		s.clientCredentials(), grpc.WithPerRPCCredentials(u),
 		grpc.WithDefaultServiceConfig(`{"loadBalancingConfig": [{"round_robin": {}}]}`))...)
 	check(s.t, err)
 	s.t.Cleanup(func() { _ = conn.Close() }) // the replicas may have stopped
 	u.ReservationsClient = pb.NewReservationsClient(conn)
 }
 
-// issueClientCertificate gives all users one name, so that only their tokens distinguish them.
-func (s *site) issueClientCertificate() string { return s.ca.Issue(s.t.TempDir(), "none", "shop") }
+// clientCredentials gives all users one name, so that only their tokens distinguish them.
+func (s *site) clientCredentials() grpc.DialOption {
+	dir := s.ca.Issue(s.t.TempDir(), "none", "shop")
+	pair, err := tls.LoadX509KeyPair(filepath.Join(dir, "tls.crt"), filepath.Join(dir, "tls.key"))
+	check(s.t, err)
+	config := &tls.Config{Certificates: []tls.Certificate{pair}, RootCAs: s.ca.Pool(), ServerName: service}
+	return grpc.WithTransportCredentials(credentials.NewTLS(config))
+}
 
 // retryWithKey repeats a stock client's call as docs/guides/stock-clients.md says.
 func retryWithKey(
@@ -88,7 +88,8 @@ func retryWithKey(
 	var err error
 	timeout := process.Poll(ctx, awaitTimeout, func() error {
 		err = invoke(ctx, method, req, reply, conn, opts...)
-		if slices.Contains(retried, status.Code(err)) {
+		isPlanted := errors.Is(err, errMasked) // every retry would fail in the same way
+		if slices.Contains(retried, status.Code(err)) && !isPlanted {
 			return err
 		}
 		return nil
@@ -102,33 +103,64 @@ func oneSeat(event string, hold time.Duration) *pb.ReserveRequest {
 	return &pb.ReserveRequest{Event: event, Seats: 1, Hold: durationpb.New(hold)}
 }
 
-// book reserves seats, and confirms every second reservation, until stop is closed or a call fails.
-// It returns the latest acknowledged state of each. Every reservation is for another event.
-func (u *user) book(ctx context.Context, caller int, stop <-chan struct{}) (all []*pb.Reservation, err error) {
+// The errors that the example's interceptor returns for the planted ones.
+var (
+	errMasked     = status.Error(codes.Internal, "internal error")
+	errTranslated = status.Error(codes.FailedPrecondition, "too few seats are free")
+)
+
+// provokeErrors makes the handler return each planted error, and checks the whole status.
+func (u *user) provokeErrors(ctx context.Context, opts ...grpc.CallOption) error {
+	for event, want := range map[string]error{maskedEvent: errMasked, translatedEvent: errTranslated} {
+		if _, err := u.Reserve(ctx, oneSeat(event, longHold), opts...); !errors.Is(err, want) {
+			return errors.Join(fmt.Errorf("%q has not failed with exactly %w", event, want), err)
+		}
+	}
+	return nil
+}
+
+// book reserves seats until stop is closed or a call has an unexpected result. It records the
+// latest acknowledged state of each reservation. Every reservation is for another event.
+func (u *user) book(ctx context.Context, stop <-chan struct{}, opts ...grpc.CallOption) error {
 	for i := 0; ; i++ {
 		select {
 		case <-stop:
-			return all, nil
+			return nil
 		default:
 		}
 
-		r, err := u.bookOne(ctx, fmt.Sprintf("event %d of %s %d", i, u.name, caller), i%2 == 0)
+		r, err := u.bookOne(ctx, i, opts...)
 		if err != nil {
-			return all, fmt.Errorf("%s: %w", u.name, err)
+			return fmt.Errorf("%s: %w", u.name, err)
 		}
-		all = append(all, r)
-		u.booked.Add(1)
+		u.mu.Lock()
+		u.acknowledged = append(u.acknowledged, r)
+		u.mu.Unlock()
 	}
 }
 
-func (u *user) bookOne(ctx context.Context, event string, confirms bool) (*pb.Reservation, error) {
+// bookOne confirms every second reservation, and provokes the errors before every third.
+func (u *user) bookOne(ctx context.Context, i int, opts ...grpc.CallOption) (*pb.Reservation, error) {
 	ctx, cancel := context.WithTimeout(ctx, awaitTimeout)
 	defer cancel()
 
+	if i%3 == 0 {
+		if err := u.provokeErrors(ctx, opts...); err != nil {
+			return nil, err
+		}
+	}
+
 	// A hold that is not confirmed must outlast the test.
-	r, err := u.Reserve(ctx, oneSeat(event, longHold))
-	if err != nil || !confirms {
+	r, err := u.Reserve(ctx, oneSeat(rand.Text(), longHold), opts...)
+	if err != nil || i%2 == 1 {
 		return r, err
 	}
-	return u.Confirm(ctx, &pb.ConfirmRequest{Id: r.Id})
+	return u.Confirm(ctx, &pb.ConfirmRequest{Id: r.Id}, opts...)
+}
+
+// booked returns the reservations that were acknowledged so far.
+func (u *user) booked() []*pb.Reservation {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	return slices.Clip(u.acknowledged)
 }
