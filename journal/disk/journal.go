@@ -17,7 +17,9 @@ import (
 // Durability modes for Open.
 const (
 	// Async acknowledges a record once the operating system has it, and syncs within 50 ms. A
-	// process crash loses nothing; a power loss may lose the last 50 ms.
+	// process crash loses nothing. A power loss may lose the last 50 ms, or the last 50 ms of a
+	// process that had just crashed. Only library clients learn of that, so use Sync if the group
+	// has stock clients, or calls or is called by other groups.
 	Async = journal.Async
 	// Sync acknowledges a record once it is synced to disk.
 	Sync = journal.Sync

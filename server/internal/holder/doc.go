@@ -19,7 +19,8 @@
 // pointer of the thread that has cloned it, which keeps using that stack. So a loop of assembly
 // makes a list of system calls that Start has prepared, and uses only registers.
 //
-// The holder needs Linux 5.9, on amd64 or arm64, and no privilege.
+// The holder needs Linux 5.9, on amd64 or arm64, and no privilege. It keeps any that the program
+// drops later, so start the program as its final user.
 //
 // It outlives the replica while it frees the memory. A supervisor can restart the replica at once,
 // but must wait for the holder before it removes their cgroup. An installer must rename a new

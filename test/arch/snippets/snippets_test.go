@@ -134,7 +134,8 @@ func newChecker(t *testing.T) *checker {
 	c := &checker{files: token.NewFileSet(), examples: map[string]string{}}
 	for page, dir := range executed {
 		names, _ := filepath.Glob(root + dir + "/*.go") // the pattern is valid
-		for _, name := range names {
+		commands, _ := filepath.Glob(root + dir + "/cmd/*/*.go")
+		for _, name := range slices.Concat(names, commands) {
 			c.examples[page] += readFile(t, name)
 		}
 	}

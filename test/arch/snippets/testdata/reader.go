@@ -152,6 +152,15 @@ var (
 
 type userKey struct{}
 
+// An existing server and its client.
+var (
+	middleware []grpc.ServerOption
+	token      credentials.PerRPCCredentials
+)
+
+var verifyUser func(context.Context) (context.Context, error)
+var userOf func(context.Context) string
+
 // Helpers.
 const mailboxName, projectName = "", ""
 
