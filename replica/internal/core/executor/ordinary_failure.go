@@ -112,7 +112,7 @@ func (r *ordinaryRun) setOwnError(err error) {
 	}
 }
 
-// interceptOnce calls an ordinary handler through the replicated interceptors. It fails the call if
+// interceptOnce calls a writing handler through the replicated interceptors. It fails the call if
 // they run the handler twice, or hide its failure. They share the handler's transaction, so they
 // would commit two runs, or a failed one.
 func (m *Method) interceptOnce(
