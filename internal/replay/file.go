@@ -22,6 +22,8 @@ type File interface {
 	Continue(record *pb.JournalRecord, skipped []string) iter.Seq2[Step, error]
 	// Rows captures the encoded rows of all tables, each as a change that creates it.
 	Rows() iter.Seq[Change]
+	// CarriedTables returns the tables that have rows, although the release does not declare them.
+	CarriedTables() []string
 	// Save writes the current state as a snapshot file without entries. Steps must have executed
 	// the whole file, and Continue nothing.
 	Save(w io.Writer) error

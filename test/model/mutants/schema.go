@@ -22,7 +22,7 @@ var schemaPatches = []patch{
 	{"schema: one build compares only known fields", scenario, "TestSchemaStockClientsEncoding", []edit{
 		{"internal/wire/canonical.go", "return reencode(t, encoded,", `if MUTANT { return encoded }`}}},
 	{"schema: the record keeps removed fields", scenario, incompatible + "/reused", []edit{
-		{checks, "merged.Tables = append(", `if MUTANT { fields = t.GetFields() }`}}},
+		{checks, "merged.Tables = append(", `if MUTANT { table.Fields = t.GetFields() }`}}},
 	{"schema: a checkpoint is checked before it is restored", scenario, "TestSchemaPassiveBackupRefuses", []edit{
 		{"replica/internal/node/checkpoint_install.go", "return incompatibleSchema(schema.CheckState(",
 			`if MUTANT { return nil }`}}},

@@ -38,6 +38,30 @@ func TestSchemaUpdatesAreFrozen(t *testing.T) {
 			want:   `migrations {name: "z"} migrations {name: "a" tables: "t"} files: "f" index_layouts {depth: 1}`,
 		},
 		{
+			name:   "earlier releases accumulate, in ascending order",
+			record: `earlier_releases: [2, 9] keyed_requests {files: "old"}`,
+			update: `release {earlier_releases: [9, 3] keyed_requests {files: "new"}}`,
+			want:   `earlier_releases: [2, 3, 9] keyed_requests {files: "new"}`,
+		},
+		{
+			name:   "the release says which tables are carried",
+			record: `tables {name: "a"} tables {name: "b" carried: true files: "b"}`,
+			update: `release {tables {name: "a" carried: true files: "a"} tables {name: "b"}}`,
+			want:   `tables {name: "a" carried: true files: "a"} tables {name: "b"}`,
+		},
+		{
+			name:   "a new migration drops the earlier releases",
+			record: `earlier_releases: 1 keyed_requests {files: "f"}`,
+			update: `migration {name: "a"}`,
+			want:   `migrations {name: "a"} keyed_requests {files: "f"}`,
+		},
+		{
+			name:   "progress keeps them",
+			record: `earlier_releases: 1 migrations {name: "a"}`,
+			update: `migration {name: "a" done: true}`,
+			want:   `earlier_releases: 1 migrations {name: "a" done: true}`,
+		},
+		{
 			name:   "progress replaces a migration in its place",
 			record: `migrations {name: "a" tables: "t" tables: "u" after: "k" rows: 1} migrations {name: "b"}`,
 			update: `migration {name: "a" tables: "u" rows: 2}`,
@@ -57,5 +81,15 @@ func TestSchemaUpdatesAreFrozen(t *testing.T) {
 				t.Errorf("got %v, want %v; %s", got, &want, protocolRemedy)
 			}
 		})
+	}
+}
+
+// With another fingerprint, a build would refuse the releases that a group remembers.
+func TestFingerprintIsFrozen(t *testing.T) {
+	var record pb.Schema
+	check(t, prototext.Unmarshal([]byte(`tables {name: "t" message: "M"} tables {name: "c" carried: true}
+		methods {method: "/s/M" key: "k"} migrations {name: "m"}`), &record))
+	if got, want := schema.Fingerprint(&record), uint64(0x0c35d777185dc81b); got != want {
+		t.Errorf("got %#x, want %#x; %s", got, want, protocolRemedy)
 	}
 }

@@ -36,6 +36,9 @@ func (tr *Tracer) Rows() iter.Seq[replay.Change] {
 	}
 }
 
+// CarriedTables implements replay.File.
+func (tr *Tracer) CarriedTables() []string { return tr.m.rows.CarriedWithRows() }
+
 // History returns the epochs and the sessions of a checkpoint, with an empty log.
 func (tr *Tracer) History(h *pb.CheckpointHeader) (*orderstate.History, error) {
 	past, err := protocolStateFromProto(h)

@@ -96,6 +96,11 @@ func (c *command) selects(row tables.Row) bool {
 		return nested.DecodeCall(row.Value).GetDead()
 	}
 
+	// This release does not know what belongs to such a timer. If it discarded that of a task, the
+	// task's request would stay forever.
+	if c.rows.IsCarriedTimer(row.Table, row.Key) {
+		return false
+	}
 	if name, _ := tables.TimerOf(row.Table, row.Key); c.timer != "" && name != c.timer {
 		return false
 	}

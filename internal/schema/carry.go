@@ -1,0 +1,125 @@
+package schema
+
+import (
+	"crypto/sha256"
+	"encoding/binary"
+	"fmt"
+	"slices"
+
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// A release may lack what the group stores only if the group has run exactly its declarations
+// before (the earlier release rule). Such a release carries the tables that it lacks: it keeps
+// their rows, and applies the writes of other primaries to them.
+//
+// Nothing less shows a rollback. A release that has forgotten or renamed a table, and that of
+// another service, also lack tables of the record, and may add none.
+
+// HasRun reports whether the group has replaced a release with the same tables, methods and
+// migrations as release.
+func HasRun(record, release *pb.Schema) bool {
+	earlier := record.GetEarlierReleases()
+	return len(earlier) > 0 && slices.Contains(earlier, Fingerprint(release))
+}
+
+// Fingerprint hashes the names that s declares. Of a record, it is that of the latest primary, less
+// the migrations that have not started. Groups store the result, so it can never change.
+//
+// Without the methods, another service whose tables are a subset could start. Without the
+// migrations, one could finish beside a carried table, which it would never convert.
+func Fingerprint(s *pb.Schema) uint64 {
+	var names []string
+	for _, t := range s.GetTables() {
+		if !t.GetCarried() {
+			names = append(names, "table "+t.GetName())
+		}
+	}
+	for _, o := range s.GetMethods() {
+		names = append(names, "method "+o.GetMethod())
+	}
+	for _, m := range s.GetMigrations() {
+		names = append(names, "migration "+m.GetName())
+	}
+	slices.Sort(names)
+
+	hash := sha256.New()
+	for _, name := range names {
+		_, _ = fmt.Fprintf(hash, "%d:%s", len(name), name) // a hash never fails
+	}
+	return binary.BigEndian.Uint64(hash.Sum(nil))
+}
+
+// Remember returns release with the fingerprint of record, if merging it replaces other names.
+func Remember(record, release *pb.Schema) *pb.Schema {
+	replaced := Fingerprint(record)
+	if replaced == Fingerprint(Merge(record, release)) {
+		return release
+	}
+
+	next := shallowCopy(release)
+	next.EarlierReleases = []uint64{replaced}
+	return next
+}
+
+// Carry returns release with the tables that it must keep in record as the primary. record must
+// mark the tables that have rows.
+//
+// It keeps all the tables that it lacks or none, because a task or a topic consists of several, of
+// which some may be empty.
+func Carry(record, release *pb.Schema) *pb.Schema {
+	lacked := slices.DeleteFunc(slices.Clone(record.GetTables()), func(t *pb.TableSchema) bool {
+		return HasTable(release, t.GetName())
+	})
+	if !slices.ContainsFunc(lacked, (*pb.TableSchema).GetHasRows) || !HasRun(record, release) {
+		return release
+	}
+
+	// The files of release replace those of the record, and may lack the types of these tables.
+	types := rowTypes(record)
+	for i, t := range lacked {
+		lacked[i] = copyTable(t)
+		if !t.GetCarried() {
+			lacked[i].Carried = true
+			lacked[i].Files = encodeTypes(types[t.GetName()])
+		}
+	}
+
+	next := shallowCopy(release)
+	next.Tables = union(release.GetTables(), lacked, (*pb.TableSchema).GetName)
+	return next
+}
+
+// CarriedTables returns the sorted names of the tables of record that release carries, whether or
+// not they have rows.
+func CarriedTables(record, release *pb.Schema) (names []string) {
+	if !HasRun(record, release) {
+		return nil
+	}
+	for _, t := range record.GetTables() {
+		if !HasTable(release, t.GetName()) {
+			names = append(names, t.GetName())
+		}
+	}
+	return names
+}
+
+// AddSource returns what the target of a move merges into its record. It adds the fields that the
+// rows of source may have, and the releases that source has run, so that a shard that was added
+// after an upgrade can be rolled back with the others.
+func AddSource(record, source *pb.Schema) *pb.Schema {
+	own := Fingerprint(record)
+	next := Merge(source, record)
+
+	// The next primary with other names remembers this one. Until then, an ordinary move needs no
+	// entry that changes the record.
+	next.EarlierReleases = slices.DeleteFunc(next.GetEarlierReleases(), func(f uint64) bool { return f == own })
+	return next
+}
+
+// WithoutKeyedRequests returns release as a group stores it before format.CarryProtocol.
+func WithoutKeyedRequests(release *pb.Schema) *pb.Schema {
+	earlier := shallowCopy(release)
+	earlier.KeyedRequests = nil
+	return earlier
+}

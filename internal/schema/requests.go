@@ -1,0 +1,47 @@
+package schema
+
+import (
+	"maps"
+	"slices"
+
+	"google.golang.org/protobuf/reflect/protoreflect"
+
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// DescribeRequests returns the value of Schema.keyed_requests for the given types of requests, by
+// full method name.
+func DescribeRequests(requests map[string]protoreflect.MessageDescriptor) *pb.KeyedRequests {
+	if len(requests) == 0 {
+		return nil
+	}
+
+	described := new(pb.KeyedRequests)
+	var types []protoreflect.MessageDescriptor
+	for _, method := range slices.Sorted(maps.Keys(requests)) {
+		request := requests[method]
+		described.Methods = append(described.Methods,
+			&pb.KeyedRequest{Method: method, Message: string(request.FullName())})
+		types = append(types, request)
+	}
+	described.Files = encodeTypes(types...)
+	return described
+}
+
+// RequestTypes is the inverse of DescribeRequests. It omits the types that it cannot decode.
+//
+// It ignores the types that are linked into the program, which may lack a field of a key.
+func RequestTypes(described *pb.KeyedRequests) map[string]protoreflect.MessageType {
+	types, err := decodeTypes(described.GetFiles())
+	if err != nil {
+		return nil
+	}
+
+	requests := map[string]protoreflect.MessageType{}
+	for _, r := range described.GetMethods() {
+		if request, err := types.FindMessageByName(protoreflect.FullName(r.GetMessage())); err == nil {
+			requests[r.GetMethod()] = request
+		}
+	}
+	return requests
+}

@@ -1,0 +1,125 @@
+package executor
+
+import (
+	"slices"
+
+	"github.com/understudy-rpc/understudy/internal/format"
+	options "github.com/understudy-rpc/understudy/internal/method"
+	"github.com/understudy-rpc/understudy/internal/schema"
+	"github.com/understudy-rpc/understudy/internal/tables"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// A release that the group has run before follows the primaries of newer ones (the earlier release
+// rule). It carries the tables that it lacks. For a method or a timer that it lacks, it has a
+// stand-in: a Method without a handler, which suffices for the entries that run none.
+//
+// Any other release is quarantined by the first entry that needs what it lacks.
+
+// RemembersReleases reports whether the schema record may remember earlier releases. Without
+// tables, an earlier release would drop the service's new state from its snapshots.
+func (m *Machine) RemembersReleases() bool {
+	return m.HasTables() && m.Protocol() >= format.CarryProtocol
+}
+
+// declarations returns what this release declares, as far as the group's protocol can store it.
+func (m *Machine) declarations() *pb.Schema {
+	if m.RemembersReleases() {
+		return m.app.Release()
+	}
+	return schema.WithoutKeyedRequests(m.app.Release())
+}
+
+// PrimarySchema returns what this release must merge into the schema record to become the primary.
+func (m *Machine) PrimarySchema() *pb.Schema {
+	// A shard keeps even the empty tables, because a move may bring their rows.
+	isShard := m.app.owned() != nil
+	record := schema.MarkRows(m.app.record.Load(), func(table string) bool {
+		return isShard || m.rows.HasRows(table)
+	})
+
+	release := schema.Carry(record, m.declarations())
+	if m.RemembersReleases() {
+		release = schema.Remember(record, release)
+	}
+	return release
+}
+
+// followRecord prepares a service with tables for the entries that follow record.
+func (a *App) followRecord(record *pb.Schema) {
+	a.tables.SetCarried(schema.CarriedTables(record, a.Release()))
+
+	var standIns map[string]*Method
+	if schema.HasRun(record, a.Release()) {
+		standIns = a.newStandIns(record)
+	}
+	a.standIns.Store(&standIns)
+}
+
+// newStandIns returns the stand-ins for the methods that only record has, by name.
+func (a *App) newStandIns(record *pb.Schema) map[string]*Method {
+	lacked := slices.DeleteFunc(slices.Clone(record.GetMethods()), func(o *pb.MethodOptions) bool {
+		return a.methods[o.GetMethod()] != nil
+	})
+	if len(lacked) == 0 {
+		return nil
+	}
+
+	requests := schema.RequestTypes(record.GetKeyedRequests())
+	standIns := map[string]*Method{}
+	for _, o := range lacked {
+		m := &Method{Name: o.GetMethod(), Options: options.Options{ReadOnly: o.GetReadOnly(), OneWay: o.GetOneWay()}}
+
+		// A stand-in must find the same keys as the primary. If it locked all keys instead, the
+		// call's idempotency record would get another slot, and a retry could run after a move.
+		if len(o.GetKey()) > 0 && !m.ReadOnly {
+			request := requests[m.Name]
+			if request == nil || m.SetKey(o.GetKey(), request) != nil {
+				continue // the method is not ordinary, so its entries need the handler anyway
+			}
+		}
+		standIns[m.Name] = m
+	}
+	return standIns
+}
+
+// loggedMethod returns the method for a request in the log, or nil. No backup runs the handler of a
+// read, or of an entry that has an outcome.
+func (a *App) loggedMethod(name string, hasOutcome bool) *Method {
+	if m := a.methods[name]; m != nil {
+		return m
+	}
+
+	standIns := a.standIns.Load()
+	if standIns == nil {
+		return nil
+	}
+	if m := (*standIns)[name]; m != nil && (m.ReadOnly || hasOutcome) {
+		return m
+	}
+	return nil
+}
+
+// loggedTimer is like loggedMethod for a wake entry. The grace period of a lease runs no handler.
+func (m *Machine) loggedTimer(w *pb.Wake) *Method {
+	name, _ := tables.TimerOf(w.GetTable(), string(w.GetKey()))
+	if method := m.app.timerMethods()[name]; method != nil {
+		return method
+	}
+
+	needsHandler := w.GetOutcome() == nil && w.GetExtendToUs() == 0
+	if needsHandler || !m.rows.IsCarried(tables.TimerTable(name)) {
+		return nil
+	}
+	return &Method{Name: tables.TimerTable(name)}
+}
+
+// isTaskTimer reports whether the timer in row belongs to a task, which this release may only
+// carry.
+func (m *Machine) isTaskTimer(row tables.Row) bool {
+	if !m.rows.IsCarried(row.Table) {
+		return m.rows.Catalog().TaskOf(row.Table) != nil
+	}
+	name, _ := tables.TimerOf(row.Table, row.Key)
+	return schema.HasTask(m.app.record.Load(), name)
+}
