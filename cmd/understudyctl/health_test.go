@@ -45,6 +45,8 @@ func TestHealth(t *testing.T) {
 			`retries by itself, next at 2.* list \S* --pending; to retry it now, run .* --table "a;b"`},
 		{[]st{{StoreOutage: "full"}, {StoreOutage: "full"}}, `\n\neach of a and b is unsafe to restart: full\n$`},
 		{[]st{{}, {NotReadyReason: "it is starting", Quarantine: "another version"}}, `b is quarantined: another`},
+		{[]st{{Carried: &replica.CarriedStatus{Tables: []string{"feed", "usage"}, OverdueTimers: 2}}, {}},
+			`healthy.*2 timers or tasks are overdue.*a carries rows that its release does not declare: feed, usage`},
 		{[]st{{State: replica.StateStatus{TaskKeyPercent: 80}}, {}}, `healthy.*a caller uses 80 % of its space`},
 		{[]st{{Timers: replica.TimerStatus{Retrying: 3, Failing: 1}, Tasks: []replica.TaskStatus{{Retrying: 2}}}, {}},
 			`healthy.*timers or tasks have been failing .* --pending, and search the log`},

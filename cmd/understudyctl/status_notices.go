@@ -129,6 +129,10 @@ func (s *groupStatus) serviceNotices() (n notices) {
 			count(st.Timers.Dead, "timer", "timers"), count(st.Outbox.Dead, "one-way call", "one-way calls"),
 			shellWord(s.Group))
 	}
+	if c := st.Carried; c != nil && c.OverdueTimers > 0 {
+		n.add(severityWarning, "%s overdue in carried tables; deploy a release that declares them",
+			count(c.OverdueTimers, "timer or task is", "timers or tasks are"))
+	}
 	for _, m := range st.Migrations {
 		if m.Started && m.Blocked != "" {
 			n.add(severityWarning, "migration %s is failing: %s; correct the row, or deploy a release that converts it",
@@ -149,6 +153,10 @@ func (s *groupStatus) workNotices(r replicaStatus) (n notices) {
 		case m.Blocked != "":
 			n.add(severityNote, "migration %s is %s", m.Name, m.Blocked)
 		}
+	}
+	if st.Carried != nil {
+		n.add(severityNote, "%s carries rows that its release does not declare: %s",
+			r.Name, strings.Join(st.Carried.Tables, ", "))
 	}
 	for _, t := range st.Tasks {
 		n = append(n, s.taskNotices(t)...)
