@@ -428,9 +428,14 @@ func (g *group) flood(n int, interval time.Duration, method string, req *text) s
 
 func TestSheddingOfAWritePassesAMask(t *testing.T) {
 	forEach(t, ways, func(t *testing.T, w way) {
-		g := w.start(t, translate)
-		got := g.flood(200, 5*time.Millisecond, write, request("ann", slowWrite))
-		g.want("results", got, "OK, ResourceExhausted understudy OVERLOAD")
+		for _, isDeterministic := range []bool{false, true} {
+			b := build{isDeterministic: isDeterministic, options: []replica.Option{replica.WithoutContextValues()}}
+			g := b.start(t, w.option(translate))
+			g.conn = w.dial(g)
+
+			got := g.flood(200, 5*time.Millisecond, write, request("ann", slowWrite))
+			g.want(fmt.Sprint("deterministic=", isDeterministic), got, "OK, ResourceExhausted understudy OVERLOAD")
+		}
 	})
 }
 

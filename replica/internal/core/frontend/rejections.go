@@ -128,6 +128,10 @@ func (l *lastRejection) recordIfAny(err error) {
 // The rejection is not in the context, because a wrapped stream would look like the work of an
 // interceptor. As in endArrival, the Done channel of the original context identifies the RPC.
 func (s *Server) guardStockStream(ss grpc.ServerStream, run func() error) error {
+	if s.onlyStreamInterceptor.Load() { // nothing can mask a rejection
+		return run()
+	}
+
 	rpc := originalContext(ss.Context()).Done()
 	last, isNested := s.rejections.LoadOrStore(rpc, new(lastRejection))
 	if !isNested {
