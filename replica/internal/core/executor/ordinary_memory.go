@@ -48,7 +48,8 @@ func (r *ordinaryRun) awaitLogSpace(rpc context.Context) error {
 		return nil
 	}
 
-	size := int64(len(r.message))
+	// The run holds its writes and its reply twice: in the message, and for its own turn.
+	size := int64(len(r.message) + r.addedBytes())
 	ahead := t.m.runs.outcomeBytes.Add(size) - size
 	defer t.m.runs.outcomeBytes.Add(-size)
 
