@@ -33,6 +33,9 @@ var ordinaryPatches = []patch{
 		{"internal/turn/turn.go", "t.MayInventKeys = true", `if MUTANT { return }`}}},
 	{"R21 outcome: a restored timer's calls wait", ordinary, "TestRestoredTimerNeitherPaysNorPostsAgain", []edit{
 		{ordinaryRun, "// The handler may block, and so", `if MUTANT { r.hold = wire.NoHold }`}}},
+	{"R21 outcome: the second lock repeats the checks of the first", simulation, "TestFixedOrdinarySeeds/sharded=true",
+		[]edit{{member + "/primary_outcomes.go", "return pr.state.Last(), ", `if MUTANT { return 0, 0, nil }`},
+			{executor + "/ordinary_fetch.go", "t.env.SetNow(now)", `if MUTANT { return false, nil }`}}},
 	{"R21 outcome: the crash guard covers a run", ordinary, "TestOperatorSkips", []edit{
 		{executor + "/turn_poison.go", "var execution Execution", `if MUTANT { return true }`}}},
 }

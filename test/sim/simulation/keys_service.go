@@ -42,7 +42,7 @@ func (p Plan) tables() []understudy.Declaration {
 	}
 	all = append(all, recent, newestFirst)
 	if p.Ordinary != nil {
-		all = append(all, lastRuns)
+		all = append(all, lastRuns, tallies)
 	}
 	if p.Progress != nil {
 		all = append(all, p.Progress.tables()...)
@@ -109,7 +109,7 @@ const maxEffectTime = 10 * time.Millisecond
 // so a turn that is not atomic and isolated makes them inconsistent.
 func (s *Service) doKeyed(ctx context.Context, e Entry) (string, error) {
 	r := e.Request
-	if s.hasOrdinary {
+	if s.ordinary != nil {
 		s.beginRun(ctx, &e)
 	}
 	d := newRNG(s.process, cmp.Or(e.OrderNum, uint64(e.Rand)))
@@ -117,14 +117,23 @@ func (s *Service) doKeyed(ctx context.Context, e Entry) (string, error) {
 	if r.Delay > 0 {
 		time.Sleep(d.between(0, r.Delay))
 	}
-	e.Result = s.applyToRows(ctx, r)
-	e.Effect += s.checkFormats(ctx, r)
+
+	var result Result
+	var marks string
+	steps := []func(context.Context){
+		func(ctx context.Context) { result = s.applyToRows(ctx, r) },
+		func(ctx context.Context) { marks = s.checkFormats(ctx, r) },
+	}
 	if r.Timer > 0 {
-		setTimers(ctx, r)
+		steps = append(steps, func(ctx context.Context) { setTimers(ctx, r) })
 	}
 	if r.Task {
-		startTask(ctx, e)
+		steps = append(steps, func(ctx context.Context) { startTask(ctx, e) })
 	}
+	s.runSteps(ctx, e, steps...)
+	e.Result = result
+	e.Effect += marks
+
 	for i := range r.Effects {
 		took := d.between(0, maxEffectTime)
 		result, err := understudy.SideEffect(ctx, fmt.Sprint("effect ", i), func(context.Context) ([]byte, error) {

@@ -24,6 +24,9 @@ type Ordinary struct {
 
 	FailurePct  int  `json:",omitempty"` // percentage of writes whose first runs fail; see drawFailures
 	MaskIsFirst bool `json:",omitempty"` // maskError precedes the library's interceptor
+
+	FetchPct     int `json:",omitempty"` // percentage of the runs of calls that begin with a Fetch
+	GoroutinePct int `json:",omitempty"` // percentage of all runs that start goroutines
 }
 
 // switchRelease is the fault that turns the option on or off in the processes that start later.
@@ -63,6 +66,10 @@ func (p *Plan) useOrdinaryHandlers() {
 	chain := newRNG(p.Seed, 14401)
 	p.Ordinary.FailurePct = oneOf(chain, 10, 30)
 	p.Ordinary.MaskIsFirst = chain.percent(50)
+
+	runs := newRNG(p.Seed, 14470)
+	p.Ordinary.FetchPct = oneOf(runs, 10, 50, 100)
+	p.Ordinary.GoroutinePct = oneOf(runs, 10, 30, 100)
 
 	// Further faults would disable the checks that need a healthy primary or an undisturbed outage.
 	mayRestart := !p.OutageOnly && slices.ContainsFunc(p.Faults, Fault.affectsPrimary)

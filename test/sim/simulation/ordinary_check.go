@@ -34,7 +34,7 @@ const (
 
 // ordinaryEvents lists the events that a long run of plans with ordinary handlers must cover.
 var ordinaryEvents = []string{runCommitted, timerRunCommitted, doneRunCommitted, runRepeated, optionLacked,
-	callDeclined, bugMasked, runRetried, duplicateDeclined}
+	callDeclined, bugMasked, runRetried, duplicateDeclined, fetchEnded, fetchDiscarded, runSpread}
 
 // lastRuns has, for each cell, the markOf its last run.
 var lastRuns = understudy.NewTable[*wrapperspb.StringValue]("last runs")
