@@ -12,23 +12,31 @@ import (
 	"go.uber.org/zap"
 )
 
-// A full etcd still serves the reads that renew the primary lease, but allows no election.
-func TestStatusReportsAFullEtcd(t *testing.T) {
+// writeProbeSpacing exceeds the time for which a replica reuses the result of a probe.
+const writeProbeSpacing = 6 * time.Second
+
+// An etcd with an alarm still serves the reads that renew the primary lease, but allows no
+// election.
+func TestFirstStatusReportsAnAlarmOfEtcd(t *testing.T) {
 	t.Parallel()
 	env := newTestEnv(t)
 	for _, name := range []string{"a", "b", "c"} {
 		env.start(name)
 	}
-	await := func(limit time.Duration, wantCode int, want string) {
+	status := func() (code int, output string) {
+		code, out, errOut := ctl("status", "test", "--expect", "3", "--timeout", "30s",
+			"--etcd", env.etcd.Addr, "--etcd-tls", env.tlsDir, "--tls", env.tlsDir)
+		return code, out + errOut
+	}
+	await := func(wantCode int, want string) {
 		t.Helper()
-		for end := time.Now().Add(limit); ; time.Sleep(time.Second) {
-			code, out, errOut := ctl("status", "test", "--expect", "3", "--timeout", "30s",
-				"--etcd", env.etcd.Addr, "--etcd-tls", env.tlsDir, "--tls", env.tlsDir)
-			if code == wantCode && strings.Contains(out+errOut, want) {
+		for end := time.Now().Add(time.Minute); ; time.Sleep(time.Second) {
+			code, output := status()
+			if code == wantCode && strings.Contains(output, want) {
 				return
 			}
 			if time.Now().After(end) {
-				t.Fatalf("exit code %d, want %d and %q; got:\n%s%s", code, wantCode, want, out, errOut)
+				t.Fatalf("exit code %d, want %d and %q; got:\n%s", code, wantCode, want, output)
 			}
 		}
 	}
@@ -38,25 +46,32 @@ func TestStatusReportsAFullEtcd(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer etcd.Close()
-	setAlarm := func(action pb.AlarmRequest_AlarmAction) (revision int64) {
+	setAlarm := func(alarm pb.AlarmType, action pb.AlarmRequest_AlarmAction) (revision int64) {
 		t.Helper()
 		resp, err := pb.NewMaintenanceClient(etcd.ActiveConnection()).Alarm(t.Context(),
-			&pb.AlarmRequest{Action: action, MemberID: 1, Alarm: pb.AlarmType_NOSPACE})
+			&pb.AlarmRequest{Action: action, MemberID: 1, Alarm: alarm})
 		if err != nil {
 			t.Fatal(err)
 		}
 		return resp.GetHeader().GetRevision()
 	}
 
-	await(time.Minute, exitOK, "")
-	before := setAlarm(pb.AlarmRequest_ACTIVATE)
-	await(90*time.Second, exitDegraded, "etcdctl alarm disarm")
-	await(30*time.Second, exitDegraded, "each of a, b and c is unsafe to restart")
-	setAlarm(pb.AlarmRequest_DEACTIVATE)
-	await(time.Minute, exitOK, "")
+	await(exitOK, "")
+	for _, alarm := range []pb.AlarmType{pb.AlarmType_NOSPACE, pb.AlarmType_CORRUPT} {
+		time.Sleep(writeProbeSpacing)
+		before := setAlarm(alarm, pb.AlarmRequest_ACTIVATE)
+		if code, output := status(); code != exitDegraded || !strings.Contains(output, alarm.String()) {
+			t.Errorf("the first status after %v has the exit code %d, and prints:\n%s", alarm, code, output)
+		}
+		await(exitDegraded, "each of a, b and c is unsafe to restart")
+		await(exitDegraded, "etcdctl alarm disarm")
 
-	// A probe has succeeded by now.
-	if after := setAlarm(pb.AlarmRequest_GET); after != before {
-		t.Errorf("the idle group has advanced etcd's revision from %d to %d", before, after)
+		setAlarm(alarm, pb.AlarmRequest_DEACTIVATE)
+		await(exitOK, "")
+
+		// A probe has succeeded by now.
+		if after := setAlarm(alarm, pb.AlarmRequest_GET); after != before {
+			t.Errorf("the idle group has advanced etcd's revision from %d to %d", before, after)
+		}
 	}
 }
