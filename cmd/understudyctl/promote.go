@@ -29,6 +29,9 @@ The command fails while an in-sync replica that is not quarantined responds. Wit
 primary hands over to REPLICA regardless: use that to roll out a release that changes replies on
 purpose.
 
+The work that the last calls have left pending may have run under other keys, so it becomes dead
+letters. Check them afterwards with dead-letters list.
+
 This command requires an operator certificate: see --tls.`,
 		Example: `  understudyctl status greeter
   understudyctl promote greeter b`,

@@ -19,8 +19,8 @@ func newReattach(flags *globalFlags) *cobra.Command {
 		Short: "Attach a running group to an empty etcd",
 		Long: `reattach writes the record of a running group to an etcd that is empty or stale. The group keeps its
 state and its clients, and rejects the old etcd from then on. Every in-sync replica must respond or
-be named in --without. If those number at least MinInSync, they may have served alone. Pending work
-then becomes dead letters, ordered streams are canceled, and a shard suspends its slots.
+be named in --without. Even one of those may have served alone, so pending work then becomes dead
+letters, ordered streams are canceled, and a shard suspends its slots.
 
 If the new etcd has other endpoints, list the peer addresses of all running replicas in --move.
 They then use the endpoints in --etcd, with their current credentials, until they restart.
