@@ -149,7 +149,9 @@ func (r *run) acceptUnresumed(ctx context.Context) {
 				hasAccepted = true
 				r.coverage.add(promotedUnresumed, 1)
 				command, cancel := context.WithTimeout(ctx, operatorInterval)
+				began := r.elapsed()
 				r.trace("accept the unresumed stream on %s: %v", r.replicaHost(i), p.Promote(command, false))
+				r.recordAcceptedLoss(began)
 				cancel()
 			}
 		}

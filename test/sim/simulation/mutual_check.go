@@ -96,7 +96,7 @@ func (v *verifier) mayHaveEarlierAttempt(c Call) bool {
 // checkCallbacks checks that every committed callback was executed, and those of one cell in order.
 func (v *verifier) checkCallbacks() {
 	two := v.rec.Second
-	explained := v.checkDeadLetters(two, v.rec)
+	excused := v.checkDeadLetters(two, v.rec)
 
 	for _, e := range two.Replicas[0].Ledger {
 		// A new primary must reach a sharded service before it accepts one-way calls for it.
@@ -113,8 +113,7 @@ func (v *verifier) checkCallbacks() {
 		v.rec.Coverage.add(callbackArrived, boolToInt(at > 0))
 
 		switch {
-		case at == 0 && explained > 0:
-			explained--
+		case at == 0 && excused[c.Request.ID]:
 		case at == 0:
 			v.failf("callbacks: the %s was never executed", c.Request.ID)
 		case at < latest[cell]:

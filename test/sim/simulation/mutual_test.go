@@ -103,6 +103,8 @@ func TestChecksOfMutualCallsFindPlantedFaults(t *testing.T) {
 	firstMove := slices.IndexFunc(rec.Replicas[0].Ledger, func(e Entry) bool { return e.Request.Op == "move" })
 	unknownDeadlock := MoveResult{codes.Unknown, "deadlock between groups"}
 
+	held := deadCall{id: "another call", code: codes.Unknown, postedAt: rec.Second.Began}
+
 	callback := func(r *Record, k int) *Request { return &r.Replicas[0].Ledger[callbacks[k]].Request }
 	for _, tt := range []struct {
 		want  string
@@ -114,7 +116,16 @@ func TestChecksOfMutualCallsFindPlantedFaults(t *testing.T) {
 		{"overtook an earlier one", func(r *Record) {
 			*callback(r, 0), *callback(r, 1) = *callback(r, 1), *callback(r, 0)
 		}},
-		{"dead letters", func(r *Record) { r.Second.DeadCalls++ }},
+		{"dead letters", func(r *Record) { r.Second.DeadCalls = []deadCall{held} }},
+		{"dead letters", func(r *Record) { // the call was made long after the loss
+			r.Second.AcceptedLosses = []acceptedLoss{{}}
+			r.Second.DeadCalls = []deadCall{{code: codes.Unknown, postedAt: r.Second.Began.Add(time.Minute)}}
+		}},
+		{"was never executed", func(r *Record) { // the loss has held back another call
+			r.Second.AcceptedLosses = []acceptedLoss{{}}
+			r.Second.DeadCalls = []deadCall{held}
+			callback(r, 0).ID = goneID
+		}},
 		{"sessions of the first group", func(r *Record) { r.Second.Failovers[0].SessionsAwaited++ }},
 		{"sessions of the first group", func(r *Record) { // the new primary has restarted and joined
 			f := &r.Second.Failovers[0]

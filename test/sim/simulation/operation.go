@@ -249,7 +249,7 @@ func (r *run) reattach() {
 	}
 	began := r.elapsed()
 	r.retry("reattach", func(ctx context.Context) error { return r.cluster.Replica(at).Reattach(ctx, stopped...) })
-	mayHaveServedAlone := len(stopped) >= r.plan.MinInSync
+	mayHaveServedAlone := len(stopped) > 0
 	if mayHaveServedAlone {
 		r.recordAcceptedLoss(began)
 	}

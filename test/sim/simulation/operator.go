@@ -121,16 +121,3 @@ func (n *nemesis) acceptStale(ctx context.Context, c pb.AdminClient) error {
 	_, err = c.ForceRecover(ctx, &pb.ForceRecoverRequest{Group: name, AcceptStale: true})
 	return err
 }
-
-// recordAcceptedLoss records that a command which began at from may have accepted a loss by now.
-func (r *run) recordAcceptedLoss(from time.Duration) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	r.losses = append(r.losses, span{from, r.elapsed()})
-}
-
-func (r *run) hasAcceptedLoss() bool {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	return len(r.losses) > 0
-}

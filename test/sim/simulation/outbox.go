@@ -2,6 +2,8 @@ package simulation
 
 import (
 	"context"
+	"encoding/json"
+	"errors"
 	"log/slog"
 	"slices"
 	"strings"
@@ -10,9 +12,13 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/internal/keytext"
+	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/journal"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
 // A Rejection is a period in which a group fails the other group's one-way calls.
@@ -116,7 +122,7 @@ func (c *counts) copyOutboxFailures() []outboxFailure {
 func (v *verifier) checkOutbox() {
 	one := v.rec
 	two := v.rec.Second
-	explained := v.checkDeadLetters(one, two)
+	excused := v.checkDeadLetters(one, two)
 	arrived := map[string]int{} // 1-based index in the second group's ledger
 	for i, e := range two.Replicas[0].Ledger {
 		arrived[e.Request.ID] = i + 1
@@ -132,8 +138,8 @@ func (v *verifier) checkOutbox() {
 		one.Coverage.add(outboxArrived, boolToInt(at > 0))
 		switch {
 		case two.Loss.Possible:
-		case at == 0 && explained > 0:
-			explained--
+		case at == 0 && excused[call.ID]:
+			continue // the later calls must still follow the last one that has arrived
 		case at == 0:
 			v.failf("outbox: the one-way call of %+v was never executed", e)
 		case at < latest[cells]:
@@ -144,30 +150,98 @@ func (v *verifier) checkOutbox() {
 }
 
 // checkDeadLetters checks that no call in the outbox of from has failed without a cause. It returns
-// the number of poison calls and of held calls, each of which may explain one call that was never
-// executed.
-func (v *verifier) checkDeadLetters(from, to *Record) (explained int) {
+// the IDs of the poison calls and of the held calls, which may never have been executed.
+func (v *verifier) checkDeadLetters(from, to *Record) (excused map[string]bool) {
+	logged := map[string]outboxFailure{} // by key
 	for _, f := range from.Coverage.outboxFailures {
-		poison := f.isPoison(to.Plan.Disks)
-		explained += boolToInt(poison)
+		logged[f.key] = f
 
 		wasRejected := strings.Contains(f.err, rejectionText)
-		hasCause := to.Loss.Possible || poison
+		hasCause := to.Loss.Possible || f.isPoison(to.Plan.Disks)
 		if wasRejected || !hasCause {
 			v.failf("outbox: a call failed: %s", f.err)
 		}
 	}
+
 	// A primary that loses its epoch may leave a dead letter without having logged its cause.
-	logged := len(from.Coverage.outboxFailures)
 	mayFail := to.Loss.Possible || to.Plan.Disks != journal.InMemory
-	switch {
-	case from.DeadCalls <= logged:
-	case from.Coverage.Counts()[forcedByCommand] > 0, from.Coverage.Counts()[reattachedAfterLoss] > 0:
-		// A forced recovery holds each unsent call for an operator, because a lost entry may have
-		// sent it.
-		explained += from.DeadCalls - logged
-	case !mayFail:
-		v.failf("outbox: %d calls are dead letters", from.DeadCalls)
+
+	excused = map[string]bool{}
+	for _, c := range from.DeadCalls {
+		failure, isLogged := logged[c.key]
+		switch {
+		case isLogged:
+			excused[c.id] = failure.isPoison(to.Plan.Disks)
+		case from.isHeldBack(c):
+			excused[c.id] = true
+		case !mayFail:
+			v.failf("outbox: the call %q is among the dead letters without a cause", c.id)
+		}
 	}
-	return explained
+	return excused
+}
+
+// isHeldBack reports whether c waits for an operator because it was unsent at an accepted loss. A
+// lost entry may have sent it.
+func (r *Record) isHeldBack(c deadCall) bool {
+	wasPending := func(loss acceptedLoss) bool { return r.mayHoldBack(loss, c.postedAt.Sub(r.Began)) }
+	return c.code == codes.Unknown && slices.ContainsFunc(r.AcceptedLosses, wasPending)
+}
+
+// A deadCall is a dead letter in an outbox.
+type deadCall struct {
+	id       string // of its Request
+	key      string // of its row, as a log message shows it
+	code     codes.Code
+	postedAt time.Time
+}
+
+// readDeadCalls returns the dead letters in the outbox of the group's primary.
+func (r *run) readDeadCalls() (dead []deadCall, err error) {
+	read := func(ctx context.Context, c pb.AdminClient) error {
+		keyed, keyedErr := r.scanDeadCalls(ctx, c, tables.Outbox)
+		keyless, keylessErr := r.scanDeadCalls(ctx, c, tables.GroupOutbox)
+		dead = slices.Concat(keyed, keyless)
+		return errors.Join(keyedErr, keylessErr)
+	}
+
+	for i := range r.plan.Replicas {
+		if r.cluster.Replica(i).Status().Outbox.Dead > 0 { // only a primary counts them
+			primary, _ := r.cluster.View().Replica(r.replicaHost(i)) // without an address the command fails
+			err = r.admin(context.Background(), primary, recoveryTimeout, read)
+			break
+		}
+	}
+	return dead, err
+}
+
+// scanDeadCalls returns the dead letters in one table of the outbox.
+func (r *run) scanDeadCalls(ctx context.Context, c pb.AdminClient, table string) (dead []deadCall, _ error) {
+	req := &pb.InspectRequest{Group: r.cluster.Group(), Local: true, Table: table}
+	for {
+		page, err := c.Inspect(ctx, req)
+		if err != nil {
+			return nil, err
+		}
+
+		for _, row := range page.GetRows() {
+			var call pb.OneWayCall
+			var message keyedRequest
+			var request Request
+			err := errors.Join(proto.Unmarshal(row.GetValue(), &call), proto.Unmarshal(call.GetMessage(), &message),
+				json.Unmarshal([]byte(message.GetName()), &request))
+			if err != nil {
+				return nil, err
+			}
+			if call.GetDead() {
+				dead = append(dead, deadCall{id: request.ID, key: keytext.Show(string(row.GetKey())),
+					code: codes.Code(call.GetCode()), postedAt: time.UnixMicro(call.GetPostedAt())})
+			}
+			req.After = row.GetKey()
+		}
+
+		if !page.GetMore() {
+			return dead, nil
+		}
+	}
 }

@@ -195,6 +195,7 @@ func (r *run) finalizeUpgrade() {
 // promoteReplayed promotes one of the replicas that have replayed the legacy requests with other
 // results. The operator accepts that these requests change their effect, but not that they vanish.
 func (r *run) promoteReplayed() {
+	defer r.recordAcceptedLoss(r.elapsed())
 	next := r.plan.Upgrade.First
 	r.retry("promote", func(ctx context.Context) error {
 		defer func() { next++ }()
@@ -268,9 +269,11 @@ func (r *run) promoteCanary(canary int) {
 	if u.Strategy == promoteLast {
 		restart = r.restartForSecondLog(canary, r.terminate(others...))
 	}
+	began := r.elapsed()
 	r.retry("promote", func(ctx context.Context) error {
 		return r.cluster.Replica(canary).Promote(ctx, u.Strategy == promoteForced)
 	})
+	r.recordAcceptedLoss(began)
 	r.coverage.add(promoted, 1)
 	restart()
 	if u.Strategy == promoteForced {
@@ -342,6 +345,7 @@ func (r *run) acceptReplay(i int) {
 	if p := r.cluster.Replica(i); strings.Contains(p.Status().Quarantine, "its journal has the log of version") {
 		ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 		defer cancel()
+		defer r.recordAcceptedLoss(r.elapsed())
 		r.trace("accept the replay on %d: %v", i, p.Promote(ctx, false))
 	}
 }

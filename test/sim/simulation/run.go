@@ -46,14 +46,15 @@ type Record struct {
 	QuotaLifted    time.Duration // when a small state quota had ended
 	Disaster       span          // when the plan's Disaster was in progress
 	Discarded      span          // a restore may have discarded the writes of the calls that overlap it
-	AcceptedLosses []span        // the commands with which an operator has accepted a loss of entries
+	AcceptedLosses []acceptedLoss
+	Recoveries     []replica.Failover // the takeovers that have marked the pending work, in all shards
 	Disconnects    []disconnect
 	Recovered      []uint64        // the first epoch of each process that had recovered its journal instead of joining
 	LostAttempts   []time.Duration // when an attempt of the other group's calls ended without an answer
 	Ownership      ownership
 	Loss           Loss
-	LeakedHandlers int // stream handlers still running after all callers finished
-	DeadCalls      int // the dead letters that the outboxes of all shards hold at the end
+	LeakedHandlers int        // stream handlers still running after all callers finished
+	DeadCalls      []deadCall // the dead letters that the outboxes of all shards hold at the end
 	Virtual        time.Duration
 	Problems       []string // failures reported by the test cluster, such as timeouts
 	Trace          []TraceEvent
@@ -137,7 +138,8 @@ type run struct {
 
 	mu            sync.Mutex        // guards the fields below
 	partitions    map[string][]span // by host; see recordPartition
-	losses        []span            // see Record.AcceptedLosses
+	losses        []acceptedLoss
+	recoveries    []replica.Failover
 	clientsCutOff bool
 	calls         []Call
 	streams       []StreamCall
@@ -673,6 +675,7 @@ func (r *run) failover(f replica.Failover) {
 	r.trace("epoch  %d: %s takes over from %s at %d; %d peers, %d sessions, %d timed out", f.Epoch, f.To, f.From,
 		f.FirstOrderNum, f.PeersAnswered, f.SessionsAwaited, f.SessionsTimedOut)
 	r.coverage.failover(f)
+	r.recordRecovery(f)
 	if r.isPassive(f.To) && !r.visiting.Load() {
 		r.coverage.add(passiveTookOver, 1)
 		r.coverage.add(coldTookOver, boolToInt(r.plan.isCold(hostIndex(f.To))))
@@ -770,7 +773,13 @@ func (r *run) trace(format string, args ...any) {
 // record collects the results of the run.
 func (r *run) record(failures *failureRecorder) Record {
 	rec := Record{Plan: r.plan, Began: r.began, Problems: failures.all(), Disaster: r.disaster,
-		Discarded: r.discarded, AcceptedLosses: r.losses}
+		Discarded: r.discarded}
+	for _, g := range r.groups {
+		g.mu.Lock()
+		rec.AcceptedLosses = append(rec.AcceptedLosses, g.losses...)
+		rec.Recoveries = append(rec.Recoveries, g.recoveries...)
+		g.mu.Unlock()
+	}
 	if r.nemesis != nil {
 		rec.Faults, rec.StalePeriods, rec.Loss = r.nemesis.injected, r.nemesis.stalePeriods, r.nemesis.loss()
 		for _, g := range r.groups[1:] {
@@ -789,11 +798,11 @@ func (r *run) record(failures *failureRecorder) Record {
 			r.coverage.replica(r.cluster.Replica(i).Status())
 		}
 		for _, g := range r.groups {
-			dead := 0
-			for i := range g.plan.Replicas {
-				dead = max(dead, g.cluster.Replica(i).Status().Outbox.Dead)
+			dead, err := g.readDeadCalls()
+			if err != nil {
+				rec.Problems = append(rec.Problems, fmt.Sprint("cannot read the dead letters: ", err))
 			}
-			rec.DeadCalls += dead
+			rec.DeadCalls = append(rec.DeadCalls, dead...)
 		}
 		// The extra entries of these plans would distort the count.
 		if p := r.plan; r.second == nil && p.Keys == nil && !p.Stock && p.RecordedPct == 0 && !p.Replace {

@@ -213,25 +213,9 @@ func (r *Record) isWithheld(c Call) bool {
 	}
 
 	offset := r.Second.Began.Sub(r.Began) // converts to the first group's clock
-	return slices.ContainsFunc(r.AcceptedLosses, func(loss span) bool {
-		const timersFire = time.Second // the overdue ones make their calls once the group resumes
-		wasPending := c.Began+offset <= r.resumedAfter(loss.from)+timersFire
-		return wasPending && c.FirstFailed+offset >= loss.from
+	return slices.ContainsFunc(r.AcceptedLosses, func(loss acceptedLoss) bool {
+		return r.mayHoldBack(loss, c.Began+offset) && c.FirstFailed+offset >= loss.from
 	})
-}
-
-// resumedAfter returns when the first takeover after t began to serve, or t if there was none.
-func (r *Record) resumedAfter(t time.Duration) time.Duration {
-	var later []time.Duration
-	for _, f := range r.Failovers {
-		if at := f.ServingAt.Sub(r.Began); at >= t {
-			later = append(later, at)
-		}
-	}
-	if later == nil {
-		return t
-	}
-	return slices.Min(later)
 }
 
 // setResult sets the outcome of a nested call.

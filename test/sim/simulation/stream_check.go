@@ -29,7 +29,9 @@ func (v *verifier) checkStreams() {
 // checkStreamEnd checks that a streaming call was not canceled without a reason.
 func (v *verifier) checkStreamEnd(t StreamCall) {
 	// A forced recovery cancels the streams that are open, because they may have ended before.
-	metLoss := slices.ContainsFunc(v.rec.AcceptedLosses, func(s span) bool { return s.overlaps(t.Began, t.Ended) })
+	metLoss := slices.ContainsFunc(v.rec.AcceptedLosses, func(loss acceptedLoss) bool {
+		return loss.overlaps(t.Began, t.Ended)
+	})
 
 	switch code := t.Code(); {
 	case code == codes.OK && (t.Method == "Chat" || t.Method == "Follow"):
