@@ -34,6 +34,7 @@ const (
 	rejectionText  = "the receiver rejects one-way calls for a while"
 	outboxRejected = "an interceptor rejected a call from the outbox"
 	outboxUndone   = "a handler failed a call from the outbox temporarily"
+	outboxHeldBack = "an accepted loss held back a call in the outbox"
 )
 
 // drawRejections makes most receivers of an outbox reject its calls for a while.
@@ -174,6 +175,7 @@ func (v *verifier) checkDeadLetters(from, to *Record) (excused map[string]bool) 
 			excused[c.id] = failure.isPoison(to.Plan.Disks)
 		case from.isHeldBack(c):
 			excused[c.id] = true
+			from.Coverage.add(outboxHeldBack, 1)
 		case !mayFail:
 			v.failf("outbox: the call %q is among the dead letters without a cause", c.id)
 		}

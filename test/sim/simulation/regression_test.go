@@ -102,9 +102,10 @@ func TestSavedPlanNumbersLevelsFromZero(t *testing.T) {
 
 // requiredEvents has, by file, an event that a saved plan must cover because few seeds do.
 var requiredEvents = map[string]string{
-	"subscribers-outlive-a-restore.json":     lostPositionRefused,
-	"archive-outlives-a-failing-bucket.json": gapLogged,
-	"archive-outlives-a-new-key.json":        auditLogged,
+	"subscribers-outlive-a-restore.json":        lostPositionRefused,
+	"archive-outlives-a-failing-bucket.json":    gapLogged,
+	"forced-recovery-holds-a-one-way-call.json": outboxHeldBack,
+	"archive-outlives-a-new-key.json":           auditLogged,
 }
 
 // TestRegressions runs the saved plans that have found bugs. Each is named after its situation.
