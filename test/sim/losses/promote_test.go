@@ -213,7 +213,7 @@ func TestPromotionHoldsBackNoOlderWork(t *testing.T) {
 		time.Sleep(40 * time.Second)
 
 		if letters := d.deadLetters(); len(letters) != 1 || d.paid(checkout) != 1 {
-			t.Errorf("got the dead letters %q and %d payments, want the checkout's once each", letters, d.paid(checkout))
+			t.Errorf("got the dead letters %q and %d payments, want one of each", letters, d.paid(checkout))
 		}
 		for _, k := range kinds {
 			d.check(k)
