@@ -13,7 +13,7 @@ import (
 
 func TestAnalyzer(t *testing.T) {
 	dir := t.TempDir()
-	for _, name := range []string{"shop", "ordinary", "context"} {
+	for _, name := range []string{"shop", "ordinary", "context", "views"} {
 		archive, err := txtar.ParseFile("testdata/" + name + ".txtar")
 		if err != nil {
 			t.Fatal(err)

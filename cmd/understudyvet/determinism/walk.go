@@ -8,7 +8,8 @@ import (
 // A finding is a hazard that a handler reaches.
 type finding struct {
 	hazard
-	path []string // the nodes from the handler to the hazard
+	path   []string // the nodes from the handler to the hazard
+	remedy string   // replaces that of the hazard's kind, unless it is empty
 
 	// If the hazard is in another module than the user's, it stands for all that one call reaches.
 	isForeign bool

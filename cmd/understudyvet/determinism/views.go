@@ -1,0 +1,49 @@
+package determinism
+
+import (
+	"go/ast"
+	"slices"
+	"strings"
+)
+
+// reportViews reports the hazards in the functions of the package's views. Every replica calls such
+// a function, at other times, so it must be deterministic even beside ordinary handlers.
+func (s *scanner) reportViews() {
+	w := newWalker(s.program, enterSideEffects)
+	for _, call := range s.views {
+		for _, found := range w.walk(s.argumentNode(call), hazard.isNondeterministic) {
+			// The usual remedy for a clock or a random number needs a handler's context.
+			if !slices.Contains([]kind{mapOrder, marshaledMap, unstableText}, found.Kind) {
+				found.remedy = viewRemedy
+			}
+			s.reportFinding(call.Pos(), "the function of a view", found)
+		}
+	}
+}
+
+const viewRemedy = "compute the value in the handler and store it in the row; " +
+	"to select rows by the current time, sort by a stored time and pass understudy.Before"
+
+// scanOptions lists the functions that return an understudy.ScanOption.
+var scanOptions = []string{"Equal", "After", "Before", "Reverse"}
+
+// checkScanOptions reports each argument of a scan that a later option of its kind replaces.
+func (s *scanner) checkScanOptions(call *ast.CallExpr) {
+	if !isOwn(s.Pass) || !strings.HasPrefix(calleeName(s.Pass, call), "(*"+rootPackage+".") {
+		return
+	}
+
+	for i, arg := range call.Args {
+		name := calleeName(s.Pass, ast.Unparen(arg))
+		option, isOurs := strings.CutPrefix(name, rootPackage+".")
+		if !isOurs || !slices.Contains(scanOptions, option) {
+			continue
+		}
+
+		isSame := func(later ast.Expr) bool { return calleeName(s.Pass, ast.Unparen(later)) == name }
+		if slices.ContainsFunc(call.Args[i+1:], isSame) && !s.isIgnored(arg) {
+			s.Reportf(arg.Pos(), "understudy.%s has no effect, because the scan has a later one\n\tremedy: %s",
+				option, "keep one; for several fields of an index, pass all values to it, as in Equal(a, b)")
+		}
+	}
+}
