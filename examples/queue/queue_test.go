@@ -97,14 +97,20 @@ func TestListPagesThroughOneOwnersJobs(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx := t.Context()
 		_, s := newUnit(t)
-		for i := range 2*pageSize + 2 {
-			must(s.Enqueue(ctx, &pb.EnqueueRequest{Queue: "q", Owner: owners[i%2]}))
+		for i := range 8 {
+			must(s.Enqueue(ctx, &pb.EnqueueRequest{Queue: "q", Owner: owners[i%2], Payload: []byte("hello")}))
 		}
-		page := must(s.List(ctx, &pb.ListRequest{Queue: "q", Owner: owners[1]}))
-		last := must(s.List(ctx, &pb.ListRequest{Queue: "q", Owner: owners[1], PageToken: page.NextPageToken}))
-		if len(page.Jobs) != pageSize || len(last.Jobs) != 1 || last.Jobs[0].Id != 2*pageSize+2 ||
-			last.NextPageToken != "" {
-			t.Errorf("got %d jobs and then %v, want a full page and then the last job", len(page.Jobs), last)
+
+		req := &pb.ListRequest{Queue: "q", Owner: owners[1], PageSize: 3}
+		page := must(s.List(ctx, req))
+		if len(page.Jobs) != 3 || page.TotalSize != 4 || page.TotalBytes != 20 {
+			t.Errorf("got %v, want 3 of 4 jobs with 20 bytes in all", page)
+		}
+
+		req.PageToken = page.NextPageToken
+		last := must(s.List(ctx, req))
+		if len(last.Jobs) != 1 || last.Jobs[0].Id != 8 || last.NextPageToken != "" {
+			t.Errorf("got %v, want only the last job", last)
 		}
 	})
 }

@@ -14,7 +14,7 @@ var (
 	limitAttempts = understudy.NewMigration("limit-attempts")
 
 	// Release2 lists the state of the second release.
-	Release2 = []understudy.Declaration{lastID, Jobs, Events, byState, byOwner, leaseEnd.Handle(requeueOrFail),
+	Release2 = []understudy.Declaration{lastID, Jobs, Events, ready, byOwner, usage, leaseEnd.Handle(requeueOrFail),
 		Jobs.Migrate(limitAttempts, limit)}
 )
 
