@@ -14,11 +14,14 @@ type Message struct {
 	proto.Message
 
 	Account, Channel, Customer, Name, Queue, Seat, Symbol string
-	Holder, Mailbox, Text                                 string
+	Email, Holder, Mailbox, Text                          string
 	PageToken, NextPageToken                              string
 
 	After, Count, Credit, Id, LastId       uint64
 	Amount, Balance, Cents, Dollars, Value int64
+	Budget, Spent                          int64
+	PageSize                               int32
+	Released                               bool
 
 	Due, Updated          *timestamppb.Timestamp
 	Letter                *Message
