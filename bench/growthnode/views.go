@@ -1,0 +1,95 @@
+package growthnode
+
+import (
+	"context"
+
+	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/bench/jobs"
+	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
+)
+
+// RewrittenRows is the number of rows that each of the methods Rewrite… replaces.
+const RewrittenRows = 100
+
+// classes is the number of groups in a sum.
+const classes = 10
+
+var (
+	// The table reported is for reads, and has every kind of view.
+	reported    = understudy.NewTable[*jobs.Job]("reported")
+	allByRank   = understudy.NewIndexFunc(reported, 0, rankOf)
+	queueTotals = understudy.NewSum(reported, 1, classOf)
+	allTotals   = understudy.NewSum(reported, 0, classOf)
+
+	// These tables are for writes. Each has one view, in place of the index that ranked has.
+	computed  = understudy.NewTable[*jobs.Job]("computed")
+	summed    = understudy.NewTable[*jobs.Job]("summed")
+	allSummed = understudy.NewTable[*jobs.Job]("all-summed")
+
+	viewDeclarations = []understudy.Declaration{reported, allByRank, queueTotals, allTotals,
+		computed, understudy.NewIndexFunc(computed, 1, rankOf),
+		summed, understudy.NewSum(summed, 1, classOf),
+		allSummed, understudy.NewSum(allSummed, 0, classOf)}
+)
+
+var viewMethods = []testservice.Method{
+	fill("FillReported", reported),
+	fill("FillComputed", computed),
+	fill("FillSummed", summed),
+	fill("FillAllSummed", allSummed),
+
+	rewrite("RewriteRanked", ranked),
+	rewrite("RewriteComputed", computed),
+	rewrite("RewriteSummed", summed),
+	rewrite("RewriteAllSummed", allSummed),
+
+	testservice.Unary("QueueTotal", (*service).queueTotal).ReadOnly().Key("queue"),
+	testservice.Unary("Total", (*service).total).ReadOnly(),
+	testservice.Unary("RankedPage", (*service).rankedPage).ReadOnly(),
+}
+
+func rankOf(_ understudy.Path, j *jobs.Job) (int64, bool) { return -int64(j.Priority), true }
+
+func classOf(_ understudy.Path, j *jobs.Job) (uint32, int64, bool) {
+	return j.Priority % classes, int64(j.Priority), true
+}
+
+// rewrite returns a method that gives other priorities to the rows from its request onwards. That
+// moves their entries, and changes their groups.
+func rewrite(name string, table *understudy.Table[*jobs.Job]) testservice.Method {
+	return testservice.Unary(name, func(_ *service, ctx context.Context, first *jobs.Job) (*jobs.Reply, error) {
+		for i := range uint32(RewrittenRows) {
+			j := &jobs.Job{Queue: first.Queue, Id: first.Id + uint64(i), Priority: (first.Priority + 37*i) % 1000,
+				Payload: make([]byte, 20)}
+			table.Put(ctx, keyOf(j), j)
+		}
+		return new(jobs.Reply), nil
+	}).Key("queue")
+}
+
+// queueTotal counts the rows of j's class in its queue.
+func (*service) queueTotal(ctx context.Context, j *jobs.Job) (*jobs.Batch, error) {
+	return countOf(queueTotals.Get(ctx, understudy.Key(j.Queue), j.Priority%classes))
+}
+
+// total counts the rows of j's class in all queues.
+func (*service) total(ctx context.Context, j *jobs.Job) (*jobs.Batch, error) {
+	return countOf(allTotals.Get(ctx, "", j.Priority%classes))
+}
+
+func countOf(t understudy.Total) (*jobs.Batch, error) {
+	if t.Count == 0 {
+		return nil, errMissing
+	}
+	return &jobs.Batch{Count: uint32(t.Count)}, nil
+}
+
+// rankedPage reads a page of the rows of all queues that rank below j, and returns the last.
+func (*service) rankedPage(ctx context.Context, j *jobs.Job) (*jobs.Job, error) {
+	rank, _ := rankOf("", j)
+	page, _ := allByRank.Page(ctx, "", PageRows, "", understudy.After(rank))
+	if len(page) < PageRows {
+		return nil, errMissing
+	}
+	return page[PageRows-1], nil
+}
