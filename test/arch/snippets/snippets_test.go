@@ -105,6 +105,7 @@ func TestStringVariableIsNotAKey(t *testing.T) {
 		"jobs.Get(ctx, %s)", "jobs.Put(ctx, %s, nil)", "jobs.Delete(ctx, %s)", "jobs.Scan(ctx, %s)",
 		"jobs.ScanKeys(ctx, %s)", "jobs.Expiry(ctx, %s)", "jobs.TTLOf(ctx, %s)",
 		"byState.Scan(ctx, %s)", "byState.ScanKeys(ctx, %s)",
+		`jobs.Page(ctx, %s, 0, "")`, `byState.Page(ctx, %s, 0, "")`,
 		"holdEnd.Set(ctx, %s, time.Now())", "holdEnd.Cancel(ctx, %s)", "holdEnd.Due(ctx, %s)",
 		"articles.Append(ctx, %s, nil)", "articles.Delete(ctx, %s)", "articles.Last(ctx, %s)",
 		"articles.Next(ctx, %s, 0)", "articles.At(ctx, %s, 1)", "articles.Follow(nil, %s, 0)",
