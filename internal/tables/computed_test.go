@@ -59,7 +59,6 @@ func constant[K any](values K) func(*typepb.Field) (K, int64, bool) {
 }
 
 func putField(t testing.TB, db *DB, key string, row *typepb.Field) {
-	t.Helper()
 	tx := db.Begin(wire.Protocol, nil)
 	tx.Put("t", key, row)
 	must(t, tx.Err())
@@ -355,5 +354,27 @@ func TestSecondFuncOfOneShapeIsAnAdditionalIndex(t *testing.T) {
 	newer := fieldDB(t, first, newSum(0, constant("x"))).catalog
 	if additional := newer.IndexesExcept(older.IndexIDs()); len(additional) != 1 {
 		t.Errorf("the additional indexes are %v", additional)
+	}
+}
+
+// BenchmarkComputedWrite replaces rows with values that move their entries, or change their groups.
+func BenchmarkComputedWrite(b *testing.B) {
+	const rows = 200_000
+	byNumber := func(f *typepb.Field) (int32, int64, bool) { return f.GetNumber(), 0, true }
+	byDigit := func(f *typepb.Field) (int32, int64, bool) { return f.GetNumber() % 10, int64(f.GetNumber()), true }
+	for _, x := range []*Index{{Table: "t", Depth: 1, Fields: []string{"number"}}, newComputed(1, byNumber),
+		newSum(1, byDigit), newSum(0, byDigit)} {
+		b.Run(fmt.Sprint(x, ",depth=", x.Depth), func(b *testing.B) {
+			r := rand.New(rand.NewPCG(1, 1))
+			db := fieldDB(b, x)
+			put := func(i int) { putField(b, db, Key(i/1000, i), &typepb.Field{Number: r.Int32N(1000)}) }
+			for i := range rows {
+				put(i)
+			}
+			b.ReportAllocs()
+			for b.Loop() {
+				put(r.IntN(rows))
+			}
+		})
 	}
 }
