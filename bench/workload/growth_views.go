@@ -45,23 +45,27 @@ func (t *growthTrial) measureShardViews(ctx context.Context, rows int) error {
 
 // readViews records the CPU time of each kind of read. The options apply to calls without a key.
 func (t *growthTrial) readViews(ctx context.Context, s *growthService, rows int, opts ...grpc.CallOption) error {
-	readAll := func(operation, method string) error {
-		return t.repeat(ctx, operation, growthCallers, 5000, func(int) error {
-			j := &jobs.Job{Priority: 100 + rand.Uint32N(900)} // a full page follows it
+	// A sum is read so quickly that a short run would mostly measure the replicas' background work.
+	const calls = 30_000
+	read := func(operation, method string, opts ...grpc.CallOption) error {
+		return t.repeat(ctx, operation, growthCallers, calls, func(int) error {
+			queue := queueName(rand.N(max(rows/growthBatch, 1)))
+			j := &jobs.Job{Queue: queue, Priority: 100 + rand.Uint32N(900)} // a full page follows it
 			return s.conn.Invoke(ctx, growthnode.Prefix+method, j, new(emptypb.Empty), opts...)
 		})
 	}
 	return errors.Join(
-		t.repeatOnRows(ctx, s, "Read a sum of depth 1", "QueueTotal", rows),
-		readAll("Read a sum of depth 0", "Total"),
-		readAll("Read a page of 20 rows", "RankedPage"))
+		read("Read a sum of depth 1", "QueueTotal"),
+		read("Read a sum of depth 0", "Total", opts...),
+		read("Read a page of 20 rows", "RankedPage", opts...))
 }
 
 // measureViewCommits records the CPU time per replaced row, in tables that differ only in their
 // index or view. Each call replaces many rows, so that the cost of the call hides no difference.
 func (t *growthTrial) measureViewCommits(ctx context.Context, rows int) error {
 	rows = max(rows, growthnode.RewrittenRows)
-	calls := t.scale(1000)
+	const rounds = 5
+	calls := t.scale(200)
 	s, err := t.startService(ctx)
 	if err != nil {
 		return err
@@ -79,20 +83,30 @@ func (t *growthTrial) measureViewCommits(ctx context.Context, rows int) error {
 		}
 	}
 
-	for _, table := range tables {
-		err := t.measure(ctx, table.operation, calls*growthnode.RewrittenRows, func() error {
-			return inParallel(1, calls, func(_, _ int) error {
-				queue := rand.N(max(rows/growthBatch, 1))
-				id := rand.N(min(rows, growthBatch) - growthnode.RewrittenRows + 1)
-				first := &jobs.Job{Queue: queueName(queue), Id: uint64(id), Priority: rand.Uint32N(1000)}
-				return s.call(ctx, "Rewrite"+table.name, first)
+	// The tables take turns, so that a change of the machine's load affects all of them alike.
+	sums := make([]growthResult, len(tables))
+	for range rounds {
+		for i, table := range tables {
+			err := t.measure(ctx, table.operation, calls*growthnode.RewrittenRows, func() error {
+				return inParallel(1, calls, func(_, _ int) error {
+					return s.call(ctx, "Rewrite"+table.name, drawRewrite(rows))
+				})
 			})
-		})
-		if err != nil {
-			return err
+			if err != nil {
+				return err
+			}
+			sums[i] = growthResult{table.operation, sums[i].each + t.results[len(t.results)-1].each/rounds}
 		}
 	}
+	t.results = sums
 	return nil
+}
+
+// drawRewrite returns a request that rewrites random rows of a table with the given size.
+func drawRewrite(rows int) *jobs.Job {
+	queue := rand.N(max(rows/growthBatch, 1))
+	id := rand.N(min(rows, growthBatch) - growthnode.RewrittenRows + 1)
+	return &jobs.Job{Queue: queueName(queue), Id: uint64(id), Priority: rand.Uint32N(1000)}
 }
 
 // printViewRatios prints what each write of viewCommitsPart costs in relation to the first.
