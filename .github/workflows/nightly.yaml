@@ -17,6 +17,7 @@ jobs:
       commands: |
         make simulate SEEDS=1000 SIMULATEFLAGS="-first $((GITHUB_RUN_NUMBER * 1000))"
         make simulate SEEDS=300 SIMULATEFLAGS="-ordinary -first $((GITHUB_RUN_NUMBER * 1000))"
+        make simulate SEEDS=100 SIMULATEFLAGS="-additions -first $((GITHUB_RUN_NUMBER * 1000))"
         make lint
         make mutants
         make vulncheck

@@ -64,6 +64,9 @@ func Check(rec *Record, timeout time.Duration) []string {
 	v.checkSubscriptions()
 	v.checkRefusals()
 	v.checkProgress()
+	if rec.Plan.hasAdditions() {
+		v.checkAudits()
+	}
 	if rec.Plan.Keys != nil {
 		v.checkTables()
 		v.checkTasks()

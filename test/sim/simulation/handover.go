@@ -3,6 +3,7 @@ package simulation
 import (
 	"context"
 	"fmt"
+	"strings"
 	"time"
 
 	"github.com/understudy-rpc/understudy/election"
@@ -28,14 +29,16 @@ func (p *Plan) drawHandovers(d rng) {
 	}
 }
 
-// handOver starts a handover from replica i in the background. If to is empty, the primary chooses
-// its successor.
+// handOver starts a handover from replica i in the background. to names a replica or a backup's
+// role. If it is empty, the primary chooses its successor.
 func (n *nemesis) handOver(i int, to string) func() {
 	if n.isCrashed(i) {
 		return nil
 	}
 	r := n.r.cluster.Replica(i)
-	if to != "" {
+	if strings.HasPrefix(to, "backup") {
+		to = n.host(to)
+	} else if to != "" {
 		to = n.r.prefix + to
 	}
 	n.r.group.Go(func() {

@@ -132,7 +132,7 @@ func (s *Service) doKeyed(ctx context.Context, e Entry) (string, error) {
 	}
 	s.runSteps(ctx, e, steps...)
 	e.Result = result
-	e.Effect += marks
+	e.Effect += marks + s.auditRun(ctx, e)
 
 	for i := range r.Effects {
 		took := d.between(0, maxEffectTime)
@@ -262,6 +262,7 @@ func (s *Service) dump(ctx context.Context) snapshot {
 	state := snapshot{Cells: s.readRows(ctx, Request{Op: "audit"}.cells())}
 	for cell := range state.byCell {
 		state.leftovers += countLeftovers(ctx, cell)
+		s.describeAudits(ctx, cell, &state)
 		for i := range s.length(ctx, cell) {
 			e := s.entry(ctx, cell, i)
 			state.byCell[cell] = append(state.byCell[cell], e)

@@ -210,6 +210,9 @@ func newFreshRun(t testing.TB, p Plan) *run {
 	fresh.t = t
 	fresh.began = time.Now()
 	fresh.quotaLifted.Store(true)
+	if p.hasAdditions() { // either release must replay and restore the data of both
+		fresh.switches.Store(int32(p.Seed % 2))
+	}
 	if p.Second != nil {
 		fresh.second = newFreshRun(t, *p.Second)
 	}

@@ -21,6 +21,8 @@ type Ordinary struct {
 	// of both kinds. The fault switchRelease changes the release of the processes that start later.
 	Switches  bool `json:",omitempty"`
 	StartsOff bool `json:",omitempty"` // the first release lacks the option
+	// Additions means that switchRelease alternates with a release that declares more instead.
+	Additions bool `json:",omitempty"`
 
 	FailurePct  int  `json:",omitempty"` // percentage of writes whose first runs fail; see drawFailures
 	MaskIsFirst bool `json:",omitempty"` // maskError precedes the library's interceptor
@@ -29,7 +31,7 @@ type Ordinary struct {
 	GoroutinePct int `json:",omitempty"` // percentage of all runs that start goroutines
 }
 
-// switchRelease is the fault that turns the option on or off in the processes that start later.
+// switchRelease is the fault that gives the other release to the processes that start later.
 const switchRelease = "switch release"
 
 // deterministicDo is the Variant.Method of a keyed method that the option does not cover.
@@ -71,18 +73,24 @@ func (p *Plan) useOrdinaryHandlers() {
 	p.Ordinary.FetchPct = oneOf(runs, 10, 50, 100)
 	p.Ordinary.GoroutinePct = oneOf(runs, 10, 30, 100)
 
-	// Further faults would disable the checks that need a healthy primary or an undisturbed outage.
-	mayRestart := !p.OutageOnly && slices.ContainsFunc(p.Faults, Fault.affectsPrimary)
-	from, until := p.periodOfFaults()
-	if mayRestart && until-from >= 100*time.Millisecond && (p.StartsEarlier || d.percent(35)) {
-		p.drawSwitches(d, from, until)
+	if p.canDeploy() && (p.StartsEarlier || d.percent(35)) {
+		p.drawSwitches(d)
 	}
 }
 
+// canDeploy reports whether the plan can have the restarts of a deployment.
+func (p *Plan) canDeploy() bool {
+	// Further faults would disable the checks that need a healthy primary or an undisturbed outage.
+	mayRestart := !p.OutageOnly && slices.ContainsFunc(p.Faults, Fault.affectsPrimary)
+	from, until := p.periodOfFaults()
+	return mayRestart && until-from >= 100*time.Millisecond
+}
+
 // drawSwitches adds releases that turn the option on or off. Each is deployed to some replicas.
-func (p *Plan) drawSwitches(d rng, from, until time.Duration) {
+func (p *Plan) drawSwitches(d rng) {
 	p.Ordinary.Switches = true
 	p.Ordinary.StartsOff = d.percent(50)
+	from, until := p.periodOfFaults()
 	groups := 1
 	if p.Shards != nil {
 		groups = p.Shards.Groups
@@ -117,7 +125,7 @@ func (r *run) hasOrdinaryRelease() bool {
 	if r.plan.StartsEarlier && (r.cluster == nil || r.cluster.View().Group.Protocol < format.OutcomeProtocol) {
 		return false // the replica would refuse to start
 	}
-	isFirstKind := r.switches.Load()%2 == 0
+	isFirstKind := !r.plan.Ordinary.Switches || r.switches.Load()%2 == 0
 	return isFirstKind != r.plan.Ordinary.StartsOff
 }
 

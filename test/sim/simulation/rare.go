@@ -35,6 +35,7 @@ type counts struct {
 	provider provider   // has its own lock
 	discards discardLog // has its own lock
 	runs     runLog     // has its own lock
+	audits   auditLog   // has its own lock
 
 	nestedCalls map[string][]uint64 // by request, the order numbers at which it made a nested call
 	discarded   map[uint64]bool     // the order numbers in the warning quotaDiscarded

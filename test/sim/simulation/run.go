@@ -259,6 +259,10 @@ func (r *run) play(t testing.TB, log io.Writer) (rec Record) {
 	if p.Hostile {
 		r.group.Go(r.runHostile)
 	}
+	if p.hasAdditions() {
+		workers.Go(func() { r.runAuditor(stop) })
+		r.group.Go(r.watchCarriers)
+	}
 	for _, g := range r.groups {
 		r.group.Go(func() { g.nemesis.watchLostDisks(ctx) })
 		if p.Keys != nil && p.Keys.SteersTasks {
@@ -302,6 +306,10 @@ func (r *run) play(t testing.TB, log io.Writer) (rec Record) {
 	}
 	if p.Disaster != nil {
 		r.surviveDisaster()
+		healed = r.elapsed()
+	}
+	if p.hasAdditions() { // after the disaster, which the old release may have had to survive
+		r.deployNewRelease()
 		healed = r.elapsed()
 	}
 	if p.MinInSync > 1 {
@@ -377,6 +385,9 @@ func (r *run) awaitInSync() {
 func (r *run) heal() {
 	r.nemesis.heal()
 	r.endOldReleases()
+	if r.plan.hasAdditions() && r.plan.Shards != nil { // an interrupted move may need the new tables
+		r.deployNewRelease()
+	}
 	r.healed.signal()
 	if r.second != nil {
 		<-r.second.healed.reached
@@ -541,6 +552,9 @@ func (r *run) register(s grpc.ServiceRegistrar) replica.Snapshotter {
 		state.nested = first.nested
 		state.process = first.process
 		r.coverage.add(logReplayed, 1)
+	}
+	if r.hasNewRelease() {
+		r.registerAdditions(s, state)
 	}
 	if r.receivesOneWay() {
 		state.endOneWay = r.failOneWay

@@ -343,6 +343,7 @@ func (r *run) dumpShards(i int) (state snapshot) {
 		s := c.State(i).(*Service)
 		state.Cells[cell] = s.readRows(rows, []int{cell})[cell]
 		state.leftovers += countLeftovers(rows, cell)
+		s.describeAudits(rows, cell, &state)
 		for k := range s.length(rows, cell) {
 			state.byCell[cell] = append(state.byCell[cell], s.entry(rows, cell, k))
 		}

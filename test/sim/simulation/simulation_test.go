@@ -27,6 +27,7 @@ var (
 	sharded      = flag.Bool("sharded", false, "make every seed move slots between shards")
 	quorum       = flag.Bool("quorum", false, "give every seed quorum commit")
 	ordinary     = flag.Bool("ordinary", false, "give every seed ordinary handlers")
+	additions    = flag.Bool("additions", false, "make every seed deploy and roll back a release with additions")
 	only         = flag.String("only", "", "TestSimulate: skip the seeds whose printed plan does not match this regexp")
 	checkTimeout = flag.Duration("check-timeout", 20*time.Second, "time limit for each linearizability check")
 )
@@ -46,12 +47,13 @@ func TestMain(m *testing.M) {
 func isLivenessSeed(seed uint64) bool { return seed%3 == 0 }
 
 // A mode selects the kind of plan that a seed generates.
-type mode struct{ sharded, quorum, ordinary bool }
+type mode struct{ sharded, quorum, ordinary, additions bool }
 
-func selectedMode() mode { return mode{*sharded, *quorum, *ordinary} }
+func selectedMode() mode { return mode{*sharded, *quorum, *ordinary, *additions} }
 
 func (m mode) String() string {
-	return fmt.Sprintf("-sharded=%v -quorum=%v -ordinary=%v", m.sharded, m.quorum, m.ordinary)
+	return fmt.Sprintf("-sharded=%v -quorum=%v -ordinary=%v -additions=%v",
+		m.sharded, m.quorum, m.ordinary, m.additions)
 }
 
 func (m mode) planOf(seed uint64) Plan {
@@ -63,6 +65,9 @@ func (m mode) planOf(seed uint64) Plan {
 		draw = DrawSharded
 	}
 
+	if m.additions {
+		return DrawAdditions(seed, isLivenessSeed(seed), draw)
+	}
 	if m.ordinary {
 		return DrawOrdinary(seed, isLivenessSeed(seed), draw)
 	}
@@ -144,6 +149,9 @@ func TestSimulate(t *testing.T) {
 	if *ordinary {
 		events = ordinaryEvents
 	}
+	if *additions {
+		events = additionEvents
+	}
 	for _, event := range events {
 		if summary.Coverage[event] == 0 {
 			t.Errorf("none of %d seeds covered the event %q", *seeds, event)
@@ -186,23 +194,37 @@ var fixedOrdinarySeeds = map[bool][]uint64{false: {45, 67, 81}, true: {31}}
 
 // TestFixedOrdinarySeeds is like TestFixedSeeds for ordinary handlers.
 func TestFixedOrdinarySeeds(t *testing.T) {
+	runFixedSeeds(t, mode{ordinary: true}, fixedOrdinarySeeds, ordinaryEvents)
+}
+
+// fixedAdditionSeeds is like fixedOrdinarySeeds for releases with additions. Together they have a
+// mirror and a restore.
+var fixedAdditionSeeds = map[bool][]uint64{false: {5, 21}, true: {17}}
+
+func TestFixedAdditionSeeds(t *testing.T) {
+	runFixedSeeds(t, mode{additions: true}, fixedAdditionSeeds, additionEvents)
+}
+
+// runFixedSeeds runs seeds of a mode, by whether they are sharded, which must cover the events.
+func runFixedSeeds(t *testing.T, m mode, bySharding map[bool][]uint64, events []string) {
 	if *seeds > 0 || *seed > 0 {
 		t.Skip("-seed or -seeds selects other seeds")
 	}
 	sample := totals{Coverage: map[string]int{}}
 	all := 0
-	for isSharded, selected := range fixedOrdinarySeeds {
+	for isSharded, selected := range bySharding {
+		m.sharded = isSharded
 		all += len(selected)
 		for _, seed := range selected {
 			t.Run(fmt.Sprintf("sharded=%v,seed=%d", isSharded, seed), func(t *testing.T) {
-				sample.add(simulate(t, mode{sharded: isSharded, ordinary: true}, seed))
+				sample.add(simulate(t, m, seed))
 			})
 		}
 	}
 	if sample.Seeds < all { // -run has selected some
 		return
 	}
-	for _, event := range ordinaryEvents {
+	for _, event := range events {
 		if sample.Coverage[event] == 0 {
 			t.Errorf("no seed covered the event %q", event)
 		}

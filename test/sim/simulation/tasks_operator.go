@@ -84,11 +84,22 @@ func (r *run) releaseHeldTasks() {
 	}
 	for _, g := range r.groups { // a task may have moved with its slot
 		r.commandTasks(g, pb.DeadLetterAction_DEAD_LETTER_ACTION_RETRY, nil)
+		if r.plan.hasAdditions() {
+			r.commandTask(g, auditTaskName, pb.DeadLetterAction_DEAD_LETTER_ACTION_RETRY, nil)
+		}
 	}
 }
 
-// commandTasks sends an action to the primary of g, and returns the tasks that it has reported.
-func (r *run) commandTasks(g *run, action pb.DeadLetterAction, key []byte) (tasks []*pb.DeadLettersResponse) {
+// commandTasks is commandTask for the payments.
+func (r *run) commandTasks(g *run, action pb.DeadLetterAction, key []byte) []*pb.DeadLettersResponse {
+	return r.commandTask(g, paymentName, action, key)
+}
+
+// commandTask sends an action on the named task to the primary of g, and returns the operations
+// that it has reported.
+func (r *run) commandTask(
+	g *run, name string, action pb.DeadLetterAction, key []byte,
+) (tasks []*pb.DeadLettersResponse) {
 	view := g.nemesis.view()
 	primary, ok := view.Locate(view.Primary)
 	if !ok {
@@ -98,7 +109,7 @@ func (r *run) commandTasks(g *run, action pb.DeadLetterAction, key []byte) (task
 	// The stream always ends with an error, and a fault may cause any. The next round tries again.
 	_ = g.admin(r.ctx, primary, operatorInterval, func(ctx context.Context, c pb.AdminClient) error {
 		stream, err := c.DeadLetters(ctx,
-			&pb.DeadLettersRequest{Group: g.cluster.Group(), Action: action, Table: paymentName, Key: key})
+			&pb.DeadLettersRequest{Group: g.cluster.Group(), Action: action, Table: name, Key: key})
 		for err == nil {
 			var task *pb.DeadLettersResponse
 			if task, err = stream.Recv(); err == nil {
