@@ -31,6 +31,7 @@ import (
 	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/test/harness/weekly"
 	"github.com/understudy-rpc/understudy/understudytest"
+	"github.com/understudy-rpc/understudy/understudytest/simnet"
 )
 
 // workDelay is when the timers and the TTL of the new release are due.
@@ -259,6 +260,27 @@ func TestOldBackupsApplyTheGraceOfANewLease(t *testing.T) {
 
 		time.Sleep(3 * workDelay)
 		g.want(weekly.Report, "k", weekly.Complete)
+		g.wantNoQuarantine()
+	})
+}
+
+// The primary logs the reads of a client that cannot reach a backup.
+func TestOldBackupsApplyAnOrderedReadOfANewMethod(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
+		g := startGroup(t, oldRelease)
+		canary := g.promote(newRelease)
+		g.want(weekly.Total, "k", "0")
+
+		backup := g.Replica(g.backup()).Status().Name
+		g.Network().Refuse(simnet.Link{From: "client", To: backup})
+		g.Network().Reset("client", backup)
+		time.Sleep(time.Second)
+		before := g.Replica(canary).Status().Ordered
+		g.want(weekly.Report, "k", weekly.Unused)
+
+		if g.Replica(canary).Status().Ordered == before {
+			t.Fatal("the read has no entry")
+		}
 		g.wantNoQuarantine()
 	})
 }
