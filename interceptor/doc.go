@@ -139,8 +139,9 @@
 // The error of any other handler is logged first, and arrives as a status. Unknown without details
 // arrives as a plain error, so that an interceptor which masks those still does.
 //
-// A replicated interceptor shares the transaction of its handler. If it calls an ordinary handler
-// twice, or hides its error, the call fails with Internal, and nothing commits.
+// A replicated interceptor shares the transaction of its handler. If it calls a unary handler that
+// can write to tables twice, or hides its error, the call fails with Internal, and nothing commits.
+// Before protocol 5, that holds only for an ordinary handler.
 //
 // The library's own rejections reach the client whatever the interceptors return: the replica is
 // not the primary or is stopping, the keys have moved to another shard, or the call was shed. The
