@@ -180,7 +180,7 @@ func TestLogFiltersCalls(t *testing.T) {
 			t.Errorf("log %s: want the calls %q without metadata, got:\n%s%s", flags, want, out, errOut)
 		}
 	}
-	e.want(exitOK, `omitted 1 calls without a key`, "log depot ARCHIVE --key ada")
+	e.want(exitOK, `omitted 1 call without a key`, "log depot ARCHIVE --key ada")
 	e.want(exitOK, `^no call matches\ntimeline .* ends with entry`, "log depot ARCHIVE --until 1h")
 	e.want(exitOK, `"cookie":\["secret"\]`, "log depot ARCHIVE --metadata -o json")
 	e.want(exitOK, `\(open\)`, "log depot ARCHIVE --all")

@@ -14,12 +14,12 @@ import (
 
 	"github.com/understudy-rpc/understudy/internal/inspect"
 	"github.com/understudy-rpc/understudy/internal/keytext"
-	"github.com/understudy-rpc/understudy/internal/slot"
 	"github.com/understudy-rpc/understudy/journal/archive"
 )
 
 func newLog() *cobra.Command {
 	l := new(logRun)
+	var key string
 	cmd := &cobra.Command{
 		Use:   "log GROUP ARCHIVE",
 		Short: "List the past calls in an archive",
@@ -31,6 +31,7 @@ It lists each timeline in turn; a restore starts a new one, which reuses entry n
 damaged or missing objects, continues after them, and then exits with code 1.
 
 A call without a key may write any row, so with --key, log says how many such calls it has omitted.
+It lists the calls for each key that the text can mean: BTC/USD is one name or two.
 
 A line of JSON has timeline, entry, time and kind, and where they apply method, keys, principal,
 metadata and request. Without --all, the kind is call, timer, stream open, stream message or stream
@@ -50,7 +51,9 @@ has read.
 				return usageError{errors.New("--since is later than --until")}
 			}
 
-			l.filter.key = keytext.Parse(l.filter.key)
+			if key != "" {
+				l.filter.key = keytext.NewQuery(key)
+			}
 			l.out = cmd.OutOrStdout()
 			l.errOut = cmd.ErrOrStderr()
 			return l.archive.withReader(cmd, args[1], func(ctx context.Context, r *archive.Reader) error {
@@ -65,7 +68,7 @@ has read.
 	f.Var(&l.until, "until", "omit the entries after this time")
 	f.StringVar(&l.filter.method, "method", "", "only the calls of the method or the timer with this `name`; "+
 		"a method's service and package are optional")
-	f.StringVar(&l.filter.key, "key", "", "only the calls with this `key`, or with a key above or below it")
+	f.StringVar(&key, "key", "", "only the calls with this `key`, or with a key above or below it")
 	f.StringVar(&l.filter.principal, "principal", "", "only the calls of the principal with this `name`")
 	f.BoolVar(&l.filter.all, "all", false, "include the library's own entries, such as sessions, moves and the "+
 		"results of side effects, without their contents")
@@ -76,8 +79,9 @@ has read.
 
 // logFilter selects entries. An empty field allows any value.
 type logFilter struct {
-	method, key, principal string
-	all                    bool // include the entries that are neither calls nor timers
+	method, principal string
+	key               *keytext.Query
+	all               bool // include the entries that are neither calls nor timers
 }
 
 // A logMatch is the result of applying a logFilter to an entry.
@@ -91,8 +95,7 @@ const (
 )
 
 func (f logFilter) match(e *logEntry) logMatch {
-	overlaps := func(key string) bool { return slot.Covers(key, f.key) || slot.Covers(f.key, key) }
-	isFiltered := f.method != "" || f.key != "" || f.principal != ""
+	isFiltered := f.method != "" || f.key != nil || f.principal != ""
 	switch {
 	case e.isInternal && !f.all:
 		return logRejected
@@ -102,7 +105,7 @@ func (f logFilter) match(e *logEntry) logMatch {
 		return logRejected
 	case f.principal != "" && e.Principal != f.principal:
 		return logRejected
-	case f.key == "" || slices.ContainsFunc(e.keys, overlaps):
+	case f.key == nil || slices.ContainsFunc(e.keys, f.key.Overlaps):
 		return logSelected
 	case len(e.keys) == 0 && !e.isInternal:
 		return logKeyless
@@ -211,10 +214,12 @@ func (l *logRun) reportDamage(err error) error {
 // printOmissions explains why the call that the operator looks for may not be in the list.
 func (l *logRun) printOmissions(timelines []archive.Timeline) {
 	if n := l.counts[logKeyless]; n > 0 {
-		fmt.Fprintf(l.errOut, "omitted %d calls without a key, which may write any row; omit --key to list them\n", n)
+		fmt.Fprintf(l.errOut, "omitted %s without a key, which may write any row; omit --key to list all\n",
+			count(n, "call", "calls"))
 	}
 	if n := l.counts[logUnknown]; n > 0 {
-		fmt.Fprintf(l.errOut, "omitted %d messages of streams that opened earlier; pass an earlier --since\n", n)
+		fmt.Fprintf(l.errOut, "omitted %s of streams that opened earlier; pass an earlier --since\n",
+			count(n, "message", "messages"))
 	}
 	if l.counts[logSelected] > 0 {
 		return

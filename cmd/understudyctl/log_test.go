@@ -13,6 +13,7 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/descriptorpb"
 
+	"github.com/understudy-rpc/understudy/internal/keytext"
 	"github.com/understudy-rpc/understudy/internal/timetext"
 	"github.com/understudy-rpc/understudy/journal/archive"
 	"github.com/understudy-rpc/understudy/orderstate"
@@ -52,7 +53,7 @@ func TestLogDecodesEntriesWithoutTheService(t *testing.T) {
 	}
 
 	const message = pb.StreamMessageType_STREAM_MESSAGE_TYPE_MESSAGE
-	byKey := logFilter{key: "ada"}
+	byKey := logFilter{key: keytext.NewQuery("ada")}
 	for _, tt := range []struct {
 		entry  archive.Entry
 		row    string

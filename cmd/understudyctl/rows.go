@@ -91,36 +91,12 @@ func newGet(flags *globalFlags) *cobra.Command {
 		Example: `  understudyctl get bank accounts alice`,
 	}
 	return (&sourceFlags{globalFlags: flags}).command(cmd, 2, 2, func(s source, args []string) error {
-		r, found, err := getRow(cmd.Context(), s, args[0], args[1])
-		switch {
-		case err != nil:
+		r, err := getRow(tableProbe{cmd.Context(), s, args[0]}, args[1])
+		if err != nil {
 			return err
-		case !found:
-			return fmt.Errorf("table %q has no row %s", args[0], quoteForShell(keytext.Show(keytext.Parse(args[1]))))
 		}
 		return printJSON(cmd.OutOrStdout(), r)
 	})
-}
-
-// getRow returns the row that a key argument names.
-func getRow(ctx context.Context, s source, table, text string) (r row, found bool, err error) {
-	keys := []string{keytext.Parse(text)}
-	if _, event, ok := keytext.AsEvent(keys[0]); ok {
-		keys = append(keys, event)
-	}
-
-	for _, key := range keys {
-		req := &pb.InspectRequest{Table: table, Key: []byte(key), Exact: true}
-		_, err = scanRows(ctx, s, req, 1, func(first row) error {
-			r = first
-			found = true
-			return nil
-		})
-		if found || err != nil {
-			break
-		}
-	}
-	return r, found, err
 }
 
 func newScan(flags *globalFlags) *cobra.Command {
@@ -130,7 +106,8 @@ func newScan(flags *globalFlags) *cobra.Command {
 		Use:   "scan SERVICE TABLE [KEY]",
 		Short: "Print the rows below a key, or of a whole table",
 		Long: `scan prints one line of JSON for each row below KEY, in the order of their keys. Without KEY it prints
-the whole table, sorted by a hash of each key's first segment and then by key.
+the whole table, sorted by a hash of each key's first segment and then by key. It fails if KEY is a row
+that has none below it; use get for that.
 
 It reads pages of up to 1,000 rows, each from a later state than the one before, and follows failovers
 and moving slots. --timeout applies to each page. For one consistent state, scan a snapshot.
@@ -138,15 +115,26 @@ and moving slots. --timeout applies to each page. For one consistent state, scan
 		Example: `  understudyctl scan queue jobs mail --limit 10
   understudyctl scan bank accounts --limit 0 | jq -s 'map(.value.balance | tonumber) | add'`,
 	}
-	cmd.Flags().StringVar(&after, "after", "", "start after the row with this `key`")
+	cmd.Flags().StringVar(&after, "after", "", "start after the row with this `key`, in the form that scan prints")
 	cmd.Flags().UintVar(&limit, "limit", 100, "print at most `N` rows; 0 prints all")
 	return (&sourceFlags{globalFlags: flags}).command(cmd, 1, 2, func(s source, args []string) error {
-		start, err := asRowKey(cmd.Context(), s, args[0], keytext.Parse(after))
+		probe := tableProbe{cmd.Context(), s, args[0]}
+		start, err := asRowKey(probe, keytext.Parse(after))
 		if err != nil {
 			return err
 		}
 
-		key := strings.TrimSuffix(keytext.Parse(strings.Join(args[1:], "")), "/")
+		var key string
+		if text := strings.Join(args[1:], ""); text != "" {
+			if key, err = findParent(probe, text); err != nil {
+				return err
+			}
+			if key == "" {
+				fmt.Fprintf(cmd.ErrOrStderr(), "table %q has no rows at or below %q\n", args[0], text)
+				return nil
+			}
+		}
+
 		req := &pb.InspectRequest{Table: args[0], Key: []byte(key), After: []byte(start)}
 		var last []byte
 		more, err := scanRows(cmd.Context(), s, req, limit, func(r row) error {
@@ -232,6 +220,7 @@ type row struct {
 	Value       json.RawMessage `json:"value,omitempty"`
 	ValueBase64 []byte          `json:"valueBase64,omitempty"` // instead, if Error is set
 	Error       string          `json:"error,omitempty"`
+	rowTimes
 
 	key []byte
 }
@@ -253,41 +242,8 @@ func decodeRow(d *schema.Decoder, table string, stored *pb.InspectResponse_Row) 
 	} else if tables.IsTimerTable(table) {
 		r.Value = withTextKeys(r.Value)
 	}
+	r.rowTimes = timesOf(table, stored.GetValue())
 	return r
-}
-
-// withTextKeys converts the keys in a timer's JSON from base64 to text. If one is not UTF-8, it
-// renames the field to keysBase64 instead.
-func withTextKeys(timer json.RawMessage) json.RawMessage {
-	var fields map[string]json.RawMessage
-	var keys [][]byte
-	if json.Unmarshal(timer, &fields) != nil || json.Unmarshal(fields["keys"], &keys) != nil {
-		return timer
-	}
-	var text []string
-	for _, key := range keys {
-		text = append(text, string(key))
-	}
-	if utf8.ValidString(strings.Join(text, "/")) {
-		fields["keys"], _ = json.Marshal(text)
-	} else {
-		fields["keysBase64"] = fields["keys"]
-		delete(fields, "keys")
-	}
-	timer, _ = json.Marshal(fields) // the values are valid JSON
-	return timer
-}
-
-// withShownKeys converts the keys in the result of withTextKeys with keytext.Show.
-func withShownKeys(timer json.RawMessage) json.RawMessage {
-	var fields map[string]json.RawMessage
-	var keys []string
-	if json.Unmarshal(timer, &fields) != nil || json.Unmarshal(fields["keys"], &keys) != nil {
-		return timer
-	}
-	fields["keys"], _ = json.Marshal(keytext.ShowAll(keys))
-	timer, _ = json.Marshal(fields) // the values are valid JSON
-	return timer
 }
 
 // scanRows passes up to limit of the rows that req selects to emit, or all if limit is 0, and
@@ -330,9 +286,13 @@ func scanRows(
 		if err != nil {
 			return false, err
 		}
-		decoder, err := schema.NewDecoder(page.GetSchema())
-		if err != nil {
-			return false, err
+
+		// A search reads many empty pages, and a decoder costs more than the read.
+		var decoder *schema.Decoder
+		if len(page.GetRows()) > 0 {
+			if decoder, err = schema.NewDecoder(page.GetSchema()); err != nil {
+				return false, err
+			}
 		}
 		for _, stored := range page.GetRows() {
 			emitted++

@@ -184,6 +184,7 @@ func TestReadRowsAndCall(t *testing.T) {
 	want(exitOK, "", "shards save shop "+filepath.Join(dir, "shards"))
 	wantRows("--snapshot " + filepath.Join(dir, "shards"))
 	want(exitFailed, "belongs to another shard", "get --snapshot "+dir+"/shards/shop.snap items k1/#7")
+	want(exitOK, `^{"key":"k1/0+7"`, "get shop.s2 items k1/7") // the other meanings are in other slots
 
 	t.Log("slots move during a scan")
 	g, err := (&globalFlags{etcd: []string{etcd}, prefix: election.DefaultPrefix, timeout: time.Minute}).open("shop")
@@ -259,7 +260,8 @@ func TestCallWithTLSAndReadTimersWithoutTables(t *testing.T) {
 	want(exitOK, `^{}\n$`, call+" --header user=ada --header User=b=c")
 	file := filepath.Join(t.TempDir(), "file")
 	want(exitOK, "", "snapshot save shop "+file+" --tls "+dir)
-	want(exitOK, `"dueUs"`, "get --snapshot "+file+" understudy.timer.reminder #18446744073709551615")
+	want(exitOK, `"dueUs".*"dueAt":"2\d{3}-`,
+		"get --snapshot "+file+" understudy.timer.reminder #18446744073709551615")
 }
 
 func TestTimerKeysAreText(t *testing.T) {

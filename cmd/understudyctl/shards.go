@@ -14,7 +14,6 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/understudy-rpc/understudy/election"
-	"github.com/understudy-rpc/understudy/internal/keytext"
 	"github.com/understudy-rpc/understudy/internal/mover"
 	"github.com/understudy-rpc/understudy/internal/slot"
 )
@@ -196,7 +195,7 @@ which move, balance and drain always do first.`,
 				return usageError{err}
 			}
 			for _, key := range keys {
-				slots = append(slots, int(slot.Of(keytext.Parse(key))))
+				slots = append(slots, int(slot.Of(parseExactKey(cmd.ErrOrStderr(), key))))
 			}
 			var plan mover.Planner
 			if (len(args) == 2) != (len(slots) > 0) {

@@ -13,7 +13,6 @@ import (
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/durable"
-	"github.com/understudy-rpc/understudy/internal/keytext"
 	"github.com/understudy-rpc/understudy/internal/mover"
 	"github.com/understudy-rpc/understudy/internal/slot"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -38,7 +37,11 @@ It waits 1 s for a group that does not respond; see --timeout.`,
 				return err
 			}
 			return flags.withMover(cmd, args[0], listRetryTimeout, func(ctx context.Context, r *shardsRun) error {
-				list, err := r.list(ctx, keys)
+				var stored []string
+				for _, key := range keys {
+					stored = append(stored, parseExactKey(cmd.ErrOrStderr(), key))
+				}
+				list, err := r.list(ctx, stored)
 				if err == nil {
 					err = p.write(r.out, list, "  ")
 				}
@@ -94,7 +97,6 @@ func (r *shardsRun) list(ctx context.Context, keys []string) (*shardList, error)
 		list.Groups = append(list.Groups, s)
 	}
 	for _, key := range keys {
-		key = keytext.Parse(key)
 		id := int(slot.Of(key))
 		list.Keys = append(list.Keys, keyLocation{Key: key, Slot: id, Group: l.Holder(id)})
 	}

@@ -11,7 +11,6 @@ import (
 	"time"
 
 	"github.com/understudy-rpc/understudy/election"
-	"github.com/understudy-rpc/understudy/internal/keytext"
 	"github.com/understudy-rpc/understudy/replica"
 )
 
@@ -35,10 +34,22 @@ type pageGroup struct {
 	Listed  bool          // false for a name that only the page's address has
 	Notices notices
 
-	// These are the primary's, with the keys as keytext.Show returns them.
-	Tasks       []replica.TaskStatus
-	BlockedKeys []replica.BlockedKey
+	// These are the primary's.
+	Tasks       []pageTask
+	BlockedKeys []pageBlockedKey
 }
+
+// pageTask and pageBlockedKey replace the stored key of the status that they embed.
+type (
+	pageTask struct {
+		replica.TaskStatus
+		LastErrorKey *pageKey
+	}
+	pageBlockedKey struct {
+		replica.BlockedKey
+		Key *pageKey
+	}
+)
 
 // A poller collects the data of the status page on demand, so a page that nobody watches causes no
 // load. It queries each group separately, and never waits long for one. A hung replica thus makes
@@ -293,12 +304,10 @@ func newPageGroup(name string, s *sample[polledGroup]) (g pageGroup) {
 
 	newest := cmp.Or(g.newest(), new(replica.Status))
 	for _, t := range newest.Tasks {
-		t.LastErrorKey = keytext.Show(t.LastErrorKey)
-		g.Tasks = append(g.Tasks, t)
+		g.Tasks = append(g.Tasks, pageTask{t, newPageKey(t.LastErrorKey)})
 	}
 	for _, k := range newest.BlockedKeys {
-		k.Key = keytext.Show(k.Key)
-		g.BlockedKeys = append(g.BlockedKeys, k)
+		g.BlockedKeys = append(g.BlockedKeys, pageBlockedKey{k, newPageKey(k.Key)})
 	}
 	return g
 }

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"encoding/base64"
 	"fmt"
@@ -10,7 +11,6 @@ import (
 	"strings"
 
 	"github.com/understudy-rpc/understudy/election"
-	"github.com/understudy-rpc/understudy/internal/keytext"
 	"github.com/understudy-rpc/understudy/internal/slot"
 	"github.com/understudy-rpc/understudy/internal/tables"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -21,10 +21,29 @@ const browsePageSize = 25
 
 // rowPage is what the status page shows of a table.
 type rowPage struct {
-	Rows []row  // their field Key is the result of keytext.Show
+	Rows []pageRow
 	Next []byte // the value of after for the next page, or nil
 	// Elsewhere has the other shards that own a key for which the page has searched.
 	Elsewhere []string
+}
+
+// pageRow is what the status page shows of a row.
+type pageRow struct {
+	row
+	ShownKey *pageKey   `json:"shownKey"`
+	Holds    []*pageKey `json:"holds,omitempty"` // the keys of a timer's handler, which Value then lacks
+}
+
+func newPageRow(table string, r row) pageRow {
+	shown := pageRow{row: r, ShownKey: newPageKey(string(r.key))}
+	if tables.IsTimerTable(table) {
+		var keys []string
+		shown.Value, keys = cutKeys(r.Value)
+		for _, key := range keys {
+			shown.Holds = append(shown.Holds, newPageKey(key))
+		}
+	}
+	return shown
 }
 
 // browse returns the group's tables or, if the query names one, a page of its rows.
@@ -40,46 +59,56 @@ func (g *group) browse(ctx context.Context, query url.Values) (any, error) {
 	if err != nil {
 		return nil, fmt.Errorf("the address has an invalid position; search again: %w", err)
 	}
-	keys, err := searchedKeys(query.Get("key"))
+	if query.Get("key") == "" {
+		return readPage(ctx, s, table, []string{""}, string(after))
+	}
+
+	result, err := searchPage(tableProbe{ctx, s, table}, query.Get("key"))
 	if err != nil {
 		return nil, err
 	}
-
-	// A shard refuses the keys of the others, which would fail the search for its own too.
 	var elsewhere []string
-	if query.Get("key") != "" && !tables.IsGroupTable(table) {
-		keys, elsewhere = splitByOwner(keys, g.name, g.serviceMap(ctx))
+	if result.refused != nil {
+		elsewhere = otherOwners(result.refused, g.name, g.serviceMap(ctx))
 	}
-	page, err := readPage(ctx, s, table, keys, string(after))
+	if result.found == nil && elsewhere == nil && result.refusal != nil { // such as that of a suspended slot
+		return nil, result.refusal
+	}
+
+	page, err := readPage(ctx, s, table, outermost(result.found), string(after))
 	page.Elsewhere = elsewhere
 	return page, err
 }
 
-// searchedKeys returns the keys whose rows match a search. None is below another, so no row matches
-// twice. The empty key stands for the whole table.
-func searchedKeys(text string) ([]string, error) {
-	if text == "" {
-		return []string{""}, nil
+// searchPage returns the keys that match a search of the page. That also accepts a key which was
+// copied from the page, and so has the quotes for a shell.
+func searchPage(p tableProbe, text string) (keySearch, error) {
+	result, err := searchKey(text, p.hasRowsAtOrBelow, p.hasRowsBelow)
+	unquoted, isQuoted := unquoteForShell(text)
+	if err != nil || !isQuoted {
+		return result, err
 	}
 
-	all := keytext.Meanings(text)
-	if len(all) == 0 {
-		return nil, fmt.Errorf("search: %w", tables.CheckKey(text))
+	copied, err := searchKey(unquoted, p.hasRowsAtOrBelow, p.hasRowsBelow)
+	return keySearch{found: slices.Concat(result.found, copied.found),
+		refused: slices.Concat(result.refused, copied.refused), refusal: cmp.Or(result.refusal, copied.refusal)}, err
+}
+
+// outermost sorts keys, and omits each one that another covers, so that no row matches twice.
+func outermost(keys []string) (outer []string) {
+	for _, key := range slices.Sorted(slices.Values(keys)) {
+		if !slices.ContainsFunc(outer, func(other string) bool { return slot.Covers(other, key) }) {
+			outer = append(outer, key)
+		}
 	}
-	isCovered := func(key string) bool {
-		return slices.ContainsFunc(all, func(other string) bool { return strings.HasPrefix(key, other+"/") })
-	}
-	return slices.DeleteFunc(slices.Clone(all), isCovered), nil
+	return outer
 }
 
 // readPage returns the rows at and below each of keys in turn, from the one that follows after.
+// The empty key stands for the whole table.
 func readPage(ctx context.Context, s source, table string, keys []string, after string) (page rowPage, _ error) {
 	add := func(r row) error {
-		r.Key = keytext.Show(string(r.key))
-		if tables.IsTimerTable(table) {
-			r.Value = withShownKeys(r.Value)
-		}
-		page.Rows = append(page.Rows, r)
+		page.Rows = append(page.Rows, newPageRow(table, r))
 		return nil
 	}
 
@@ -112,26 +141,23 @@ func readPage(ctx context.Context, s source, table string, keys []string, after 
 	return page, nil
 }
 
-// splitByOwner returns the keys that group owns, and the owners of the others. Without a map, the
-// group owns all.
-func splitByOwner(keys []string, group string, m election.ShardMap) (own, otherOwners []string) {
+// otherOwners returns the groups that own the keys according to m, except group.
+func otherOwners(keys []string, group string, m election.ShardMap) (owners []string) {
 	if m.IsZero() {
-		return keys, nil
+		return nil
 	}
 
 	for _, key := range keys {
 		owner := m.Groups[m.Owners[slot.Of(key)]]
-		if owner == group {
-			own = append(own, key)
-		} else if !slices.Contains(otherOwners, owner) {
-			otherOwners = append(otherOwners, owner)
+		if owner != group && !slices.Contains(owners, owner) {
+			owners = append(owners, owner)
 		}
 	}
-	return own, otherOwners
+	return owners
 }
 
 // serviceMap returns the shard map that contains g. It is zero if there is none, or if the store
-// fails. The read of the rows then reports that failure.
+// fails.
 func (g *group) serviceMap(ctx context.Context) election.ShardMap {
 	ctx, cancel := context.WithTimeout(ctx, g.timeout)
 	defer cancel()

@@ -40,3 +40,12 @@ func quoteForShell(text string) string {
 	}
 	return "'" + strings.ReplaceAll(text, "'", `'\''`) + "'"
 }
+
+// unquoteForShell is the inverse of quoteForShell. ok is false if that cannot have returned word.
+func unquoteForShell(word string) (text string, ok bool) {
+	if len(word) <= len(`""`) {
+		return "", false
+	}
+	text = strings.ReplaceAll(word[1:len(word)-1], `'\''`, "'")
+	return text, quoteForShell(text) == word
+}

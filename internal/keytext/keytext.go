@@ -1,10 +1,10 @@
-// Package keytext converts between stored keys and the text that an operator reads and types. Logs,
-// notices and tables show a key with Show, and commands read one with Parse. The errors that a
-// caller receives have the stored form.
+// Package keytext converts between stored keys and the text that an operator reads and types. Split
+// finds the parts of a key as its owner wrote them, and Show joins those for logs, notices and
+// tables. Parse is its inverse, and a Query has all that a person can mean by a text. The errors
+// that a caller receives have the stored form.
 package keytext
 
 import (
-	"slices"
 	"strconv"
 	"strings"
 	"unicode/utf8"
@@ -20,20 +20,69 @@ const (
 	pathPrefix = "path:"
 )
 
-// Show returns a stored key as its owner wrote it: understudy.Key("BTC/USD", 7) becomes
-// `BTC/USD / #7`. A name is quoted if it would otherwise be invisible or ambiguous. The result is
-// printable, and Parse returns the key from it.
+// A Part is a name or an integer of a key, or a whole key that consists of neither.
+type Part struct {
+	Kind Kind
+	Text string
+}
+
+// A Kind says what the text of a Part is.
+type Kind string
+
+// The kinds of parts.
+const (
+	Name    Kind = "name"    // any bytes, as they were passed to understudy.Key
+	Integer Kind = "integer" // in the form #7
+	Path    Kind = "path"    // a key that understudy.Key cannot return, as it is stored
+)
+
+// Split returns the parts of a stored key: a Name and an Integer for understudy.Key("BTC/USD", 7).
 //
-// The key of a topic's event is the exception. It looks like that of a row below the topic's key,
-// so only the table tells them apart; see AsEvent.
-func Show(key string) string {
+// The key of a topic's event has the same parts as that of a row below the topic's key, so only the
+// table tells them apart; see AsEvent.
+func Split(key string) []Part {
 	if topicKey, number, ok := cutEvent(key, tables.EventSeparator); ok {
-		if shown, ok := showNames(topicKey + "/" + number); ok {
-			return shown
+		if parts := splitExactly(topicKey + "/" + number); parts[0].Kind != Path {
+			return parts
 		}
 	}
-	return Exact(key)
+	return splitExactly(key)
 }
+
+// splitExactly is like Split, but returns the key of an event as a Path.
+func splitExactly(key string) (parts []Part) {
+	for segment := range strings.SplitSeq(key, "/") {
+		names := tables.SplitKey(segment)
+		if len(names) == 0 || tables.Key(names[0]) != segment {
+			return []Part{{Path, key}}
+		}
+		parts = append(parts, partOf(names[0]))
+	}
+	return parts
+}
+
+// partOf returns an Integer if name is the stored form of one, and otherwise a Name.
+func partOf(name string) Part {
+	digits, isNegative := strings.CutPrefix(name, "-")
+	n, err := strconv.ParseUint(digits, 10, 64)
+	if err != nil {
+		return Part{Name, name}
+	}
+
+	text := "#" + strconv.FormatUint(n, 10)
+	if isNegative { // the digits are the two's complement
+		text = "#" + strconv.FormatInt(int64(n), 10)
+	}
+	if segment, _ := integerSegment(text); segment != name {
+		return Part{Name, name}
+	}
+	return Part{Integer, text}
+}
+
+// Show returns the result of Split as one line: understudy.Key("BTC/USD", 7) becomes
+// `BTC/USD / #7`. A name is quoted if it would otherwise be invisible or ambiguous. The result is
+// printable, and Parse returns the key from it, unless that is the key of an event.
+func Show(key string) string { return join(Split(key)) }
 
 // ShowAll returns the result of Show for each key.
 func ShowAll(keys []string) (shown []string) {
@@ -43,34 +92,37 @@ func ShowAll(keys []string) (shown []string) {
 	return shown
 }
 
-// Exact is like Show, without the exception.
-func Exact(key string) string {
-	if shown, ok := showNames(key); ok {
-		return shown
-	}
-	if isLegible(key) && Parse(key) == key {
-		return key
-	}
-	return pathPrefix + strconv.Quote(key)
-}
+// Exact is like Show, but Parse also returns the key of an event from the result.
+func Exact(key string) string { return join(splitExactly(key)) }
 
-// showNames returns false if understudy.Key cannot return key, whose owner has then written a Path.
-func showNames(key string) (shown string, ok bool) {
-	segments := strings.Split(key, "/")
-	names := tables.SplitKey(key)
-	for i, name := range names {
-		if tables.Key(name) != segments[i] {
-			return "", false
+// Unambiguous returns a text for which a Query has no other meaning than key.
+func Unambiguous(key string) string { return pathPrefix + strconv.Quote(key) }
+
+// join returns the text from which Parse returns the key with the given parts.
+func join(parts []Part) string {
+	first := parts[0]
+	if first.Kind == Path {
+		if isLegible(first.Text) && Parse(first.Text) == first.Text {
+			return first.Text
 		}
-		names[i] = showName(name)
+		return Unambiguous(first.Text)
 	}
+
+	var texts []string
+	for _, p := range parts {
+		if p.Kind == Name && needsQuotes(p.Text) {
+			p.Text = strconv.Quote(p.Text)
+		}
+		texts = append(texts, p.Text)
+	}
+	shown := strings.Join(texts, nameSeparator)
 
 	// Without a separator, Parse takes a name such as BTC/USD for a stored path.
-	shown = strings.Join(names, nameSeparator)
-	if len(names) == 1 && Parse(shown) != key {
-		return strconv.Quote(tables.SplitKey(key)[0]), true
+	isLoneName := len(parts) == 1 && first.Kind == Name
+	if isLoneName && Parse(shown) != tables.Key(first.Text) {
+		return strconv.Quote(first.Text)
 	}
-	return shown, true
+	return shown
 }
 
 // AsEvent returns the key of the event that Show shows like key, if key ends with an integer.
@@ -90,26 +142,13 @@ func cutEvent(key, separator string) (topicKey, number string, ok bool) {
 	return key[:i], number, err == nil && tables.Key(n) == number
 }
 
-func showName(name string) string {
-	digits, isNegative := strings.CutPrefix(name, "-")
-	if n, err := strconv.ParseUint(digits, 10, 64); err == nil {
-		shown := "#" + strconv.FormatUint(n, 10)
-		if isNegative { // the digits are the two's complement
-			shown = "#" + strconv.FormatInt(int64(n), 10)
-		}
-		if segment, _ := integerSegment(shown); segment == name {
-			return shown
-		}
-	}
-
+// needsQuotes reports whether a reader or Parse would mistake a name that has none.
+func needsQuotes(name string) bool {
 	_, looksLikeInteger := integerSegment(name)
 	looksQuoted := strings.HasPrefix(name, `"`) || strings.HasPrefix(name, `#"`) ||
 		strings.HasPrefix(name, pathPrefix+`"`)
 	looksLikeTwo := strings.Contains(name, " /") || strings.Contains(name, "/ ")
-	if looksLikeInteger || looksQuoted || looksLikeTwo || !isLegible(name) {
-		return strconv.Quote(name)
-	}
-	return name
+	return looksLikeInteger || looksQuoted || looksLikeTwo || !isLegible(name)
 }
 
 // isLegible reports whether a reader can see, and copy, all of text.
@@ -136,70 +175,46 @@ func integerSegment(text string) (segment string, ok bool) {
 // Parse returns the key for the result of Show. Any other text is a stored path, in which the
 // segments #N and #"name" are formatted with understudy.Key, and "##" stands for a leading "#".
 func Parse(text string) string {
-	if quoted, ok := strings.CutPrefix(text, pathPrefix+`"`); ok {
-		if key, err := strconv.Unquote(`"` + quoted); err == nil {
-			return key
-		}
+	if key, ok := parseUnambiguous(text); ok {
+		return key
 	}
 
 	_, _, _, isQuoted := cutQuoted(text, nameSeparator)
 	hasSeparator := strings.Contains(text, nameSeparator) && !strings.HasPrefix(text, `#"`)
 	if isQuoted || hasSeparator {
-		return parseShown(text, nameSeparator)
+		return parseShown(text)
 	}
 	return parsePath(text)
 }
 
-// Meanings returns the valid keys that a person can mean by text, sorted and each once. It accepts
-// the result of Show, names as they were typed, and stored paths. BTC/USD is thus either one name
-// or two, and #7 either an integer or a name.
-func Meanings(text string) (keys []string) {
-	trimmed := strings.TrimSpace(text)
-	asPrefix := strings.TrimSpace(strings.TrimSuffix(trimmed, "/"))
-	for _, text := range []string{text, trimmed, asPrefix} {
-		keys = append(keys, Parse(text), parsePath(text), tables.Key(text))
-		for _, separator := range []string{nameSeparator, "/"} {
-			keys = append(keys, parseShown(text, separator), parseNames(text, separator))
-		}
+// parseUnambiguous is the inverse of Unambiguous.
+func parseUnambiguous(text string) (key string, ok bool) {
+	quoted, ok := strings.CutPrefix(text, pathPrefix+`"`)
+	if !ok {
+		return "", false
 	}
-	for _, key := range keys {
-		if _, event, ok := AsEvent(key); ok {
-			keys = append(keys, event)
-		}
-	}
-
-	keys = slices.DeleteFunc(keys, func(key string) bool { return tables.CheckKey(key) != nil })
-	slices.Sort(keys)
-	return slices.Compact(keys)
+	key, err := strconv.Unquote(`"` + quoted)
+	return key, err == nil
 }
 
-// parseNames returns the key of the names in text, and takes each of them literally.
-func parseNames(text, separator string) string {
-	var segments []string
-	for name := range strings.SplitSeq(text, separator) {
-		segments = append(segments, tables.Key(name))
-	}
-	return strings.Join(segments, "/")
-}
-
-// parseShown is like parseNames, but undoes showName for each name.
-func parseShown(text, separator string) string {
+// parseShown is Parse for names and integers that Show has joined.
+func parseShown(text string) string {
 	var segments []string
 	for more := true; more; {
 		var segment string
-		segment, text, more = cutShown(text, separator)
+		segment, text, more = cutShown(text)
 		segments = append(segments, segment)
 	}
 	return strings.Join(segments, "/")
 }
 
 // cutShown is like strings.Cut at the separator that ends the first name, whose segment it returns.
-func cutShown(text, separator string) (segment, rest string, more bool) {
-	if name, rest, more, ok := cutQuoted(text, separator); ok {
+func cutShown(text string) (segment, rest string, more bool) {
+	if name, rest, more, ok := cutQuoted(text, nameSeparator); ok {
 		return tables.Key(name), rest, more
 	}
 
-	name, rest, more := strings.Cut(text, separator)
+	name, rest, more := strings.Cut(text, nameSeparator)
 	if segment, ok := integerSegment(name); ok {
 		return segment, rest, more
 	}

@@ -44,10 +44,16 @@ func TestKeyIsFoundAsItWasTyped(t *testing.T) {
 		`a / b`:         {understudy.Key("a / b"), understudy.Key("a", "b")},
 		`BTC/USD / #1`:  {"BTC.~USD//00000000000000000001"},
 		`BTC.~USD`:      {understudy.Key("BTC/USD")},
+		`BTC/USD/#2`:    {understudy.Key("BTC/USD", 2), "BTC.~USD//00000000000000000002"},
+		`Ada/50`:        {understudy.Key("Ada", 50), understudy.Key("Ada", "50"), understudy.Key("Ada/50")},
+		`Ada / -50`:     {understudy.Key("Ada", -50)},
+		`##chat`:        {understudy.Key("##chat"), understudy.Key("#chat")},
+		"a\u00a0/b/c\r": {understudy.Key("a", "b/c"), understudy.Key("a", "b", "c")},
+		"Zoe\u0308 / 1": {understudy.Key("Zo\u00eb", 1)},
 	} {
 		for _, key := range want {
-			if got := Meanings(text); !slices.Contains(got, string(key)) {
-				t.Errorf("Meanings(%s) = %q, which lacks %q", text, got, key)
+			if !NewQuery(text).CanMean(string(key)) {
+				t.Errorf("%q cannot mean %q", text, key)
 			}
 		}
 	}
@@ -77,8 +83,17 @@ func TestRandomKeyIsFoundByWhatIsShown(t *testing.T) {
 			continue
 		}
 
-		if name := randomText(); !slices.Contains(Meanings(name), tables.Key(name)) {
-			t.Fatalf("the name %q finds only %q", name, Meanings(name))
+		names := []string{randomText(), randomText()}
+		for _, separator := range []string{"/", nameSeparator} {
+			typed := strings.Join(names, separator)
+			_, isReserved := parseUnambiguous(strings.TrimSpace(typed))
+			q := NewQuery(typed)
+			if !isReserved && (!q.CanMean(tables.Key(typed)) || !q.CanMean(tables.Key(names[0], names[1]))) {
+				t.Fatalf("%q does not find that name, or the names %q", typed, names)
+			}
+		}
+		if got := NewQuery(Unambiguous(key)).Meanings(nil); !slices.Equal(got, []string{key}) {
+			t.Fatalf("%s can mean %q", Unambiguous(key), got)
 		}
 		if exact := Exact(key); !isLegible(exact) || Parse(exact) != key {
 			t.Fatalf("the key %q is shown as %q, which a command takes for %q", key, exact, Parse(exact))
@@ -90,9 +105,36 @@ func TestRandomKeyIsFoundByWhatIsShown(t *testing.T) {
 			if Parse(shown) != key && event != key {
 				t.Fatalf("the key %q is shown as %q, which a command takes for %q", key, shown, Parse(shown))
 			}
-			if found := Meanings(shown); !isLegible(shown) || !slices.Contains(found, key) {
-				t.Fatalf("the key %q is shown as %q, which finds %q", key, shown, found)
+			if !isLegible(shown) || !NewQuery(shown).CanMean(key) {
+				t.Fatalf("the key %q is shown as %q, which does not find it", key, shown)
 			}
+		}
+	}
+}
+
+func TestQueryFollowsOnlyTheParentsThatExist(t *testing.T) {
+	t.Parallel()
+	for slashes, wantAsked := range map[int]int{maxSlashes: maxSlashes + 1, 1 << 16: 0} {
+		asked := 0
+		NewQuery(strings.Repeat("7/", slashes) + "7").Meanings(func(string) bool {
+			asked++
+			return false
+		})
+		if asked != wantAsked {
+			t.Errorf("a text with %d slashes has asked for %d parents, want %d", slashes, asked, wantAsked)
+		}
+	}
+}
+
+func TestQueryOverlapsTheKeysAboveAndBelowEachMeaning(t *testing.T) {
+	t.Parallel()
+	q := NewQuery("BTC/USD/7")
+	for key, want := range map[understudy.Path]bool{
+		"BTC": true, understudy.Key("BTC/USD"): true, understudy.Key("BTC/USD", 7, "fills"): true,
+		"BT": false, "BTC/EUR": false, understudy.Key("BTC/USD", 70): false,
+	} {
+		if got := q.Overlaps(string(key)); got != want {
+			t.Errorf("Overlaps(%q) = %t", key, got)
 		}
 	}
 }

@@ -160,7 +160,7 @@ var layers = []layer{
 		"test services use the public handler API, and give each replica its own timer handlers"},
 	{"internal/tables", []string{"proto", "internal/wire", "internal/numbering", "internal/pages"},
 		"it holds rows, independently of how they are replicated"},
-	{"internal/keytext", []string{"internal/tables"}, "it only converts between keys and text"},
+	{"internal/keytext", []string{"internal/slot", "internal/tables"}, "it only converts between keys and text"},
 	{"internal/schema", []string{"proto", "internal/tables"}, "its decisions depend only on their arguments"},
 	{"internal/inspect", []string{"proto", "internal/tables"}, "replicas and understudyctl read rows in the same way"},
 	{"internal/method", []string{"proto", "internal/tables"}, "it only interprets options and requests"},

@@ -1,6 +1,9 @@
 /** @type {(n: number) => string} */
 export const number = (n) => Math.round(n).toLocaleString();
 
+/** @type {(n: number, singular: string, plural: string) => string} */
+export const count = (n, singular, plural) => `${number(n)} ${n === 1 ? singular : plural}`;
+
 /** @type {(ns: number) => string} */
 export const duration = (ns) => (ns < 1e9 ? `${number(ns / 1e6)} ms` : `${(ns / 1e9).toFixed(1)} s`);
 
@@ -21,6 +24,7 @@ export function size(bytes) {
  */
 export function clockTime(at) {
   const date = new Date(at);
+  if (Number.isNaN(date.getTime())) return String(at); // a timer may be due after the year 9999
   return date.toDateString() === new Date().toDateString() ? date.toLocaleTimeString() : date.toLocaleString();
 }
 

@@ -53,6 +53,16 @@ function noticeCount(group) {
 }
 
 /**
+ * summary returns the text beside a group's name in the list.
+ * @param {Group} group
+ * @returns {string}
+ */
+function summary(group) {
+  if (healthOf(group) === 'unavailable') return 'unavailable';
+  return hasAnswer(group) && !isStale(group) ? `${group.Available}/${group.Expected}` : '?';
+}
+
+/**
  * @param {Route} route
  * @returns {void}
  */
@@ -62,9 +72,8 @@ function renderGroups(route) {
   patch(list, overview.Groups?.filter((g) => g.Listed).map((g) => {
     const href = link({ group: g.Group });
     const health = healthOf(g);
-    const isCounted = hasAnswer(g) && !isStale(g);
     return el('a', { href, class: health.replaceAll(' ', '_'), title: health, 'aria-current': g.Group === route.group },
-      g.Group, noticeCount(g), el('small', {}, isCounted ? `${g.Available}/${g.Expected}` : '?'));
+      g.Group, health !== 'unavailable' && noticeCount(g), el('small', {}, summary(g)));
   }));
 
   // A new group shifts the others, and Enter must still open the one that had the focus.
@@ -182,6 +191,11 @@ function followRoute() {
   loadTables(currentRoute());
 }
 
+byId('all-groups').addEventListener('click', () => {
+  const button = byId('all-groups');
+  button.ariaExpanded = String(button.ariaExpanded !== 'true');
+  patch(button, button.ariaExpanded === 'true' ? 'Fewer groups' : 'All groups');
+});
 addEventListener('hashchange', followRoute);
 document.addEventListener('visibilitychange', render); // the browser may have suspended the timers
 followRoute();

@@ -5,7 +5,8 @@
 /** @import { Child } from './dom.js' */
 /** @import { Series } from './rate.js' */
 import { badge, card, el, muted, notice, table } from './dom.js';
-import { clockTime, duration, number, size } from './format.js';
+import { clockTime, count, duration, number, size } from './format.js';
+import { keyView } from './key.js';
 import { rateCard } from './rate.js';
 
 // Without an answer, an empty card must not claim that nothing has happened.
@@ -30,7 +31,7 @@ export function facts(group) {
   if (!group.ID) return '';
   const { Shard: shard } = group;
   return [
-    shard && `${number(shard.Owned)} slots`,
+    shard && count(shard.Owned, 'slot', 'slots'),
     shard?.Ceded && `${number(shard.Ceded)} leaving`,
     shard?.Receiving && `${number(shard.Receiving)} arriving`,
     hasAnswer(group) && `${group.Available} of ${group.Expected} in-sync`,
@@ -66,7 +67,7 @@ function taskRow(task) {
   const { LastError: error, LastErrorKey: key, LastErrorAt: at } = task;
   return [
     el('strong', {}, task.Name), ...[task.Running, task.Waiting, task.Retrying, task.Dead].map(number),
-    duration(task.Lag), error && [error, el('small', {}, el('code', {}, key), at && ` at ${clockTime(at)}`)],
+    duration(task.Lag), error && [error, el('small', {}, key && keyView(key), at && ` at ${clockTime(at)}`)],
   ];
 }
 
@@ -91,7 +92,7 @@ function archiveCard(group) {
  */
 function blockedCard(group) {
   const rows = group.BlockedKeys?.map((k) =>
-    [k.Key ? el('code', {}, k.Key) : muted('all keys'), k.Holder, number(k.Waiters), duration(k.Waited),
+    [k.Key ? keyView(k.Key) : muted('all keys'), k.Holder, number(k.Waiters), duration(k.Waited),
       number(k.Shed)]);
   return card('Blocked keys', rows
     ? table(['Key', 'Held by', 'Waiting', 'Longest', 'Shed'], rows)
@@ -162,11 +163,13 @@ function timelineItem(event) {
     creation: `${event.Replica} created the group`,
     failover: `${event.Replica} took over from ${event.From}`,
     handover: `${event.From} handed over to ${event.Replica}`,
+    restart: `The group restarted, with ${event.Replica} as its primary`,
+    reattach: `An operator re-attached the group, with ${event.Replica} as its primary`,
     join: `${event.Replica} joined`,
     eviction: `${event.Replica} was evicted`,
     departure: `${event.Replica} was shut down`,
   }[event.Kind] ?? `${event.Kind}: ${event.Replica}`;
-  const detail = [event.From && duration(event.Duration), event.Reason].filter(Boolean).join(' · ');
+  const detail = [event.Duration > 0 && duration(event.Duration), event.Reason].filter(Boolean).join(' · ');
   return el('li', { class: event.Kind },
     el('div', {}, title, el('small', {}, detail)), el('time', { datetime: event.At }, clockTime(event.At)));
 }

@@ -6,6 +6,7 @@
 /** @import { Route } from './route.js' */
 import { byId, el, muted, patch, table } from './dom.js';
 import { clockTime, errorText, number, size } from './format.js';
+import { keyView } from './key.js';
 import { currentRoute, link } from './route.js';
 
 const readTimeout = 30_000; // ms
@@ -65,14 +66,23 @@ function tablesView({ group, table: selected }, tables) {
   ];
 }
 
+/** @type {(label: string, at: string | undefined) => Child} */
+const timeLine = (label, at) =>
+  at && el('p', {}, muted(`${label} `), el('time', { datetime: at, title: at }, clockTime(at)));
+
 /**
  * @param {Row} row
- * @returns {Child}
+ * @returns {Child[]} the cells
  */
-function rowValue({ value, error, valueBase64 }) {
-  if (error) return [muted(error), el('pre', {}, valueBase64)];
+function rowCells({ shownKey, value, error, valueBase64, holds, dueAt, deadSince, postedAt }) {
+  const key = shownKey && keyView(shownKey);
+  if (error) return [key, [muted(error), el('pre', {}, valueBase64)]];
+
   const line = JSON.stringify(value, null, 1).replace(/\n */g, ' ');
-  return el('pre', {}, line.length <= 120 ? line : JSON.stringify(value, null, 2));
+  return [key, el('div', {},
+    timeLine('Due at', dueAt), timeLine('A dead letter since', deadSince), timeLine('Posted at', postedAt),
+    holds?.map((held) => el('p', {}, muted('Holds '), held ? keyView(held) : 'all keys')),
+    el('pre', {}, line.length <= 120 ? line : JSON.stringify(value, null, 2)))];
 }
 
 /**
@@ -85,7 +95,7 @@ function rowsView(route, page) {
     page.Elsewhere.map((group) => [' ', el('a', { href: link({ ...route, group, after: [] }) }, group)]));
   if (page.Rows) {
     const order = !route.key && muted('The rows are sorted by a hash of their first name, and then by key.');
-    return [table(['Key', 'Value'], page.Rows.map((r) => [el('code', {}, r.key), rowValue(r)])), elsewhere, order];
+    return [table(['Key', 'Value'], page.Rows.map(rowCells)), elsewhere, order];
   }
 
   const hint = route.key && ' Type whole names, from the first, as in: BTC/USD / orders / #7';
@@ -100,8 +110,8 @@ function rowsView(route, page) {
  */
 function showPaging(route, next) {
   nextPosition = next;
-  byId('previous').ariaDisabled = String(route.after.length === 0);
-  byId('next').ariaDisabled = String(!next);
+  for (const id of ['previous', 'previous-below']) byId(id).ariaDisabled = String(route.after.length === 0);
+  for (const id of ['next', 'next-below']) byId(id).ariaDisabled = String(!next);
 }
 
 /**
@@ -115,6 +125,24 @@ function turnPage() {
     isTurning = true;
     navigate({ after: [...shown.after, nextPosition] });
   }
+}
+
+/** @returns {void} */
+function turnBack() {
+  const { after } = currentRoute(); // shown follows the address only with a delay
+  if (after.length > 0) navigate({ after: after.slice(0, -1) });
+}
+
+/**
+ * turnFromBelow handles a button below the rows, and leads the reader to the top of the new page.
+ * @param {Event} press
+ * @param {() => void} turn
+ * @returns {void}
+ */
+function turnFromBelow({ target }, turn) {
+  if (target instanceof Element && target.ariaDisabled === 'true') return;
+  byId('table-name').focus();
+  turn();
 }
 
 /**
@@ -156,6 +184,7 @@ export function loadTables(route) {
   patch(byId('table-name'), name);
   keyInput.value = key;
   showPaging(route, null);
+  byId('pages-below').hidden = true;
   byId('browser').hidden = name === null;
   byId('table').hidden = !name;
   if (name === null) return;
@@ -168,6 +197,7 @@ export function loadTables(route) {
   const { signal } = reads;
   void read(byId('rows'), { group, table: name, key, after: after.at(-1) ?? '' }, (/** @type {RowPage} */ page) => {
     showPaging(route, page.Next);
+    byId('pages-below').hidden = !page.Next && after.length === 0;
     patch(byId('read-at'), `page ${number(after.length + 1)}, read at ${clockTime(Date.now())}`);
     return rowsView(route, page);
   }).then(() => endTurn(signal));
@@ -189,8 +219,7 @@ byId('search').addEventListener('submit', (event) => {
   event.preventDefault();
   navigate({ key: keyInput.value, after: [] });
 });
-byId('previous').addEventListener('click', () => {
-  const { after } = currentRoute(); // shown follows the address only with a delay
-  if (after.length > 0) navigate({ after: after.slice(0, -1) });
-});
+byId('previous').addEventListener('click', turnBack);
 byId('next').addEventListener('click', turnPage);
+byId('previous-below').addEventListener('click', (event) => turnFromBelow(event, turnBack));
+byId('next-below').addEventListener('click', (event) => turnFromBelow(event, turnPage));

@@ -29,7 +29,7 @@ export interface Group {
   Replicas: Replica[] | null;
   Events: GroupEvent[] | null;
   Tasks: Task[] | null;
-  BlockedKeys: { Key: string; Holder: string; Waiters: number; Waited: number; Shed: number }[] | null;
+  BlockedKeys: { Key: Key | null; Holder: string; Waiters: number; Waited: number; Shed: number }[] | null;
 }
 
 export interface Replica {
@@ -77,7 +77,7 @@ export interface Task {
   Dead: number;
   Lag: number;
   LastError?: string;
-  LastErrorKey?: string;
+  LastErrorKey: Key | null;
   LastErrorAt?: string;
 }
 
@@ -90,6 +90,17 @@ export interface GroupEvent {
   Duration: number;
 }
 
+export interface Key {
+  Parts: KeyPart[];
+  Argument: string;
+}
+
+export interface KeyPart {
+  Kind: 'name' | 'integer' | 'path';
+  Text: string;
+  IsEscaped?: boolean;
+}
+
 export interface Table {
   table: string;
   type: string;
@@ -98,7 +109,11 @@ export interface Table {
 }
 
 export interface Row {
-  key?: string;
+  shownKey: Key | null;
+  holds?: (Key | null)[];
+  dueAt?: string;
+  deadSince?: string;
+  postedAt?: string;
   value?: unknown;
   valueBase64?: string;
   error?: string;

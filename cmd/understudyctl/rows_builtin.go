@@ -1,0 +1,77 @@
+package main
+
+import (
+	"encoding/json"
+	"strings"
+	"time"
+	"unicode/utf8"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/understudy-rpc/understudy/internal/tables"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
+)
+
+// rowTimes has the time in a row of the library's own tables, whose value has it in microseconds.
+// The fields are text in the format of RFC 3339, because a time.Time fails to encode after 9999.
+type rowTimes struct {
+	DueAt     string `json:"dueAt,omitempty"`     // when a timer fires
+	DeadSince string `json:"deadSince,omitempty"` // instead, if the timer is a dead letter
+	PostedAt  string `json:"postedAt,omitempty"`  // when a handler made a one-way call
+}
+
+// timesOf returns the zero value for a row of the service's own tables.
+func timesOf(table string, value []byte) (times rowTimes) {
+	format := func(us int64) string { return time.UnixMicro(us).UTC().Format(time.RFC3339Nano) }
+	if tables.IsOutboxTable(table) {
+		if call := new(pb.OneWayCall); proto.Unmarshal(value, call) == nil && call.GetPostedAt() != 0 {
+			times.PostedAt = format(call.GetPostedAt())
+		}
+	}
+	if !tables.IsTimerTable(table) {
+		return times
+	}
+
+	timer := new(pb.Timer)
+	switch {
+	case proto.Unmarshal(value, timer) != nil: // the row reports that error
+	case timer.GetDead():
+		times.DeadSince = format(timer.GetDueUs())
+	default:
+		times.DueAt = format(timer.GetDueUs())
+	}
+	return times
+}
+
+// withTextKeys converts the keys in a timer's JSON from base64 to text. If one is not UTF-8, it
+// renames the field to keysBase64 instead.
+func withTextKeys(timer json.RawMessage) json.RawMessage {
+	var fields map[string]json.RawMessage
+	var keys [][]byte
+	if json.Unmarshal(timer, &fields) != nil || json.Unmarshal(fields["keys"], &keys) != nil {
+		return timer
+	}
+	var text []string
+	for _, key := range keys {
+		text = append(text, string(key))
+	}
+	if utf8.ValidString(strings.Join(text, "/")) {
+		fields["keys"], _ = json.Marshal(text)
+	} else {
+		fields["keysBase64"] = fields["keys"]
+		delete(fields, "keys")
+	}
+	timer, _ = json.Marshal(fields) // the values are valid JSON
+	return timer
+}
+
+// cutKeys returns the result of withTextKeys without its keys, and those keys.
+func cutKeys(timer json.RawMessage) (rest json.RawMessage, keys []string) {
+	var fields map[string]json.RawMessage
+	if json.Unmarshal(timer, &fields) != nil || json.Unmarshal(fields["keys"], &keys) != nil {
+		return timer, nil
+	}
+	delete(fields, "keys")
+	rest, _ = json.Marshal(fields) // the values are valid JSON
+	return rest, keys
+}
