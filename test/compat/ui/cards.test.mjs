@@ -3,26 +3,11 @@ import assert from 'node:assert/strict';
 import { mkdirSync } from 'node:fs';
 import { join } from 'node:path';
 import { test } from 'node:test';
-import { client, ctl, dev, dir, eventually, open, pageURL, see, serve, startUI, stop } from './deployment.mjs';
+import {
+  client, ctl, dev, dir, eventually, open, pageURL, see, serve, startGroup, startUI, stop,
+} from './deployment.mjs';
 
-/** @import { ChildProcess } from 'node:child_process' */
 /** @import { Page } from 'playwright-core' */
-
-/**
- * startGroup starts replicas with the given names, of which the first is the primary.
- * @param {string} group
- * @param {string[]} names
- * @param {...string} flags
- * @returns {Promise<ChildProcess[]>}
- */
-async function startGroup(group, names, ...flags) {
-  const replicas = [];
-  for (const name of names) {
-    replicas.push(serve(group, '-name', name, ...flags));
-    await eventually(() => ctl('status', group, '--expect', String(replicas.length)));
-  }
-  return replicas;
-}
 
 /**
  * answerWith makes the page receive the statuses that change has modified.
@@ -40,7 +25,7 @@ test('blocked keys', async (t) => {
   await startGroup('busy', ['a']);
   const page = await open(t, `${pageURL}#busy`);
   const calls = [client('busy', 'call', 'Hold', 'BTC/USD'), client('busy', 'call', 'Hold', 'BTC/USD')];
-  await see(page, '[aria-label="Blocked keys"] tr', /^"BTC\/USD".*Hold1/);
+  await see(page, '[aria-label="Blocked keys"] tr', /^BTC\/USD\/.*Hold1/);
   assert.equal(await page.locator('.notice', { hasText: 'calls have waited' }).count(), 0);
   await Promise.all(calls);
 });
@@ -59,7 +44,7 @@ test('dead letters, until they are discarded by the key that the command shows',
   await startGroup('letters', ['a']);
   const page = await open(t, `${pageURL}#letters`);
   await client('letters', 'call', 'Remind', 'BTC/USD');
-  await see(page, '.notice', '1 timers and 0 one-way calls have failed');
+  await see(page, '.notice', '1 timer and 0 one-way calls have failed');
   assert.match(await ctl('dead-letters', 'list', 'letters'), / '"BTC\/USD"' /);
   await ctl('dead-letters', 'discard', 'letters', '--key', '"BTC/USD"');
   await page.locator('.notice', { hasText: 'have failed;' }).waitFor({ state: 'detached' });
@@ -80,7 +65,7 @@ test('a failing task after a change of the primary', async (t) => {
 
   await ctl('handover', 'hooks', 'b');
   const page = await open(t, `${pageURL}#hooks`);
-  await see(page, '.notice', /only a former primary had the text.*next attempt at \d.*--pending --table webhook/);
+  await see(page, '.notice', /next at \d.*only a former primary had the text.*--pending --table webhook/);
   assert.equal((await task()).NextRetryAt, due);
 
   await ctl('dead-letters', 'retry', 'hooks', '--pending', '--table', 'webhook');

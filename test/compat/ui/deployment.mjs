@@ -15,10 +15,11 @@ import { chromium } from 'playwright-core';
 
 export const desktop = { viewport: { width: 1280, height: 930 }, deviceScaleFactor: 1.5 };
 export const phone = { viewport: { width: 375, height: 667 }, deviceScaleFactor: 2, hasTouch: true, isMobile: true };
+export const smallPhone = { ...phone, viewport: { width: 360, height: 640 } };
 
 export const dir = mkdtempSync(join(tmpdir(), 'understudy-ui-'));
 execFileSync('go', ['-C', '../../../cmd/understudyctl', 'build', '-o', dir]);
-execFileSync('go', ['build', '-o', dir, './faulty']);
+execFileSync('go', ['build', '-o', dir, './faulty', './fixture']);
 
 /** @type {ChildProcess[]} */
 const children = [];
@@ -32,11 +33,12 @@ after(async () => {
  * start runs a program until the tests end. VERBOSE shows its log.
  * @param {string} program
  * @param {string[]} args
+ * @param {Record<string, string>} env further variables
  * @returns {ChildProcess}
  */
-function start(program, args) {
+export function start(program, args, env = {}) {
   const stdio = ['ignore', 'pipe', process.env.VERBOSE ? 'inherit' : 'ignore'];
-  const child = spawn(join(dir, program), args, { stdio, env: { ...process.env, TMPDIR: dir } });
+  const child = spawn(join(dir, program), args, { stdio, env: { ...process.env, TMPDIR: dir, ...env } });
   children.push(child);
   return child;
 }
@@ -56,7 +58,7 @@ export async function stop(child, signal) {
  * @param {number} n
  * @returns {Promise<string[]>}
  */
-async function printedAddresses(child, n) {
+export async function printedAddresses(child, n) {
   const addresses = [];
   for await (const line of createInterface({ input: child.stdout })) {
     if (addresses.push(line.split(': ')[1]) === n) break;
@@ -78,8 +80,9 @@ export async function startUI(...groups) {
   return { ui, url };
 }
 
-/** @type {(program: string, args: string[]) => Promise<string>} */
-const run = async (program, args) => (await promisify(execFile)(join(dir, program), args)).stdout;
+/** @type {(program: string, args: string[], env?: Record<string, string>) => Promise<string>} */
+export const run = async (program, args, env = {}) =>
+  (await promisify(execFile)(join(dir, program), args, { env: { ...process.env, ...env } })).stdout;
 
 /** @type {(...args: string[]) => Promise<string>} */
 export const ctl = (...args) => run('understudyctl', [...args, '--etcd', etcd]);
@@ -89,6 +92,22 @@ export const client = (service, ...args) => run('faulty', ['-etcd', etcd, '-serv
 
 /** @type {(service: string, ...flags: string[]) => ChildProcess} */
 export const serve = (service, ...flags) => start('faulty', ['-etcd', etcd, '-service', service, ...flags, 'serve']);
+
+/**
+ * startGroup starts replicas with the given names, of which the first is the primary.
+ * @param {string} group
+ * @param {string[]} names
+ * @param {...string} flags
+ * @returns {Promise<ChildProcess[]>}
+ */
+export async function startGroup(group, names, ...flags) {
+  const replicas = [];
+  for (const name of names) {
+    replicas.push(serve(group, '-name', name, ...flags));
+    await eventually(() => ctl('status', group, '--expect', String(replicas.length)));
+  }
+  return replicas;
+}
 
 /**
  * eventually repeats check until it does not throw, for up to a minute.
@@ -107,7 +126,8 @@ export async function eventually(check) {
 }
 
 /**
- * open loads a page for the duration of a test, which fails if a script does.
+ * open loads a page for the duration of a test, which fails if a script does. VERBOSE shows its
+ * last text.
  * @param {import('node:test').TestContext} t
  * @param {string} url
  * @param {import('playwright-core').BrowserContextOptions} device
@@ -118,6 +138,7 @@ export async function open(t, url, device = desktop) {
   const errors = [];
   page.on('pageerror', (error) => errors.push(error));
   t.after(async () => {
+    if (process.env.VERBOSE) console.error(await page.locator('body').innerText());
     await page.close();
     if (errors.length > 0) throw errors[0];
   });
@@ -137,3 +158,12 @@ export const see = (page, selector, hasText) => page.locator(selector, { hasText
 export async function picture(page, name) {
   if (process.env.SCREENSHOT) await page.screenshot({ path: join(dirname(process.env.SCREENSHOT), `${name}.png`) });
 }
+
+/**
+ * isOnScreen reports whether all of an element can be seen without scrolling.
+ * @param {import('playwright-core').Locator} element
+ * @returns {Promise<boolean>}
+ */
+export const isOnScreen = (element) => element.evaluate((e) => new Promise((resolve) => {
+  new IntersectionObserver(([entry]) => resolve(entry.intersectionRatio > 0.99)).observe(e);
+}));

@@ -1,7 +1,10 @@
 // Checks that the table browser shows and finds keys as their owner wrote them.
 import assert from 'node:assert/strict';
+import { execFileSync } from 'node:child_process';
 import { test } from 'node:test';
-import { client, ctl, eventually, open, pageURL, phone, picture, see, serve } from './deployment.mjs';
+import {
+  client, ctl, eventually, isOnScreen, open, pageURL, phone, picture, see, serve, smallPhone,
+} from './deployment.mjs';
 
 /** @import { Page } from 'playwright-core' */
 
@@ -56,38 +59,46 @@ async function searchAll(page, text) {
 /** @type {(root: (string | number)[], n: number) => (string | number)[][]} */
 const numbered = (root, n) => Array.from({ length: n }, (_, i) => [...root, i]);
 
-test('random names are found by what the page shows', async (t) => {
-  const pieces = ['a', 'B', '7', '/', ' / ', '.', '~', 'É', 'e\u0301', ' ', '  ', '#', '"', '&', '%', '+', '\t', 'שם',
-    '<b>', '</td>', '<img src=x onerror=alert(1)>'];
+/**
+ * randomNames returns distinct names with the characters that keys, shells and HTML treat specially.
+ * @param {number} n
+ * @returns {string[]}
+ */
+function randomNames(n) {
+  const pieces = ['a', 'B', '7', '/', ' / ', '.', '~', 'É', 'e\u0301', ' ', '  ', '#', '"', "'", '\\', '&', '%', '+', '\t',
+    '\u00a0', '\u200d', 'שם', '<b>', '</td>', '<img src=x onerror=alert(1)>'];
   let seed = 137;
   /** @type {(n: number) => number} */
   const random = (n) => (seed = (seed * 48271) % 2147483647) % n;
-  /** @type {() => string} */
-  const name = () => Array.from({ length: 1 + random(4) }, () => pieces[random(pieces.length)]).join('');
-  const drawn = Array.from({ length: 80 }, () => [name(), name(), random(100) - 50].slice(0, 1 + random(3)));
-  const keys = [...new Map(drawn.map((key) => [JSON.stringify(key), key])).values()];
+  const names = new Set();
+  while (names.size < n) names.add(Array.from({ length: 1 + random(4) }, () => pieces[random(pieces.length)]).join(''));
+  return [...names];
+}
 
-  const page = await open(t, await store('random', keys));
+test('1,000 random names are shown and found as they were typed', async (t) => {
+  const names = randomNames(1000);
+  const page = await open(t, await store('random', names.map((name) => [name])));
   await see(page, '#rows td', 'row');
-  const rows = await searchAll(page, '');
-  assert.equal(new Set(rows.map(([key]) => key)).size, keys.length);
-  for (const row of rows) {
-    const found = await search(page, row[0]);
-    assert.deepEqual(found.filter(([key]) => key === row[0]), [row]);
+  const rows = names.map((name, i) => [name, `"row ${i}"`]);
+  assert.deepEqual((await searchAll(page, '')).sort(), rows.toSorted());
+
+  for (const [name, value] of rows) {
+    const found = await search(page, name);
+    assert.deepEqual(found.filter((row) => row[1] === value), [[name, value]]);
     assert.equal(await page.locator('main :is(b, img)').count(), 0);
   }
-  t.diagnostic(`found ${rows.length} keys`);
 });
 
-test('names are found as they were typed', async (t) => {
-  const url = await store('typed', [['BTC/USD'], ['St.Étienne'], ['#7'], [7], ['a  b'], ['user200', 'x'],
+test('keys of several names are found as they were typed', async (t) => {
+  const url = await store('typed', [['BTC/USD', 2], ['St.Étienne'], ['#7'], [7], ['a  b'], ['user200', 'x'], ['Ada', 50],
     ['x / y'], ['EUR/USD'], ...numbered(['EUR/USD'], 30), ['EUR', 'USD'], ...numbered(['EUR', 'USD'], 24)]);
   const page = await open(t, url);
   await see(page, '#rows td', 'row');
   for (const [text, want] of Object.entries({
-    'BTC/USD': ['"BTC/USD"'], 'St.Étienne': ['"St.Étienne"'], 'x / y': ['"x / y"'],
-    '#7': ['"#7"', '#7'], 'a  b': ['a  b'],
-    'user200/': ['user200 / x'], 'EUR/USD / #3': ['EUR/USD / #3'], 'a b': [],
+    'BTC/USD': ['BTC/USD / #2'], 'BTC/USD/#2': ['BTC/USD / #2'], 'St.Étienne': ['St.Étienne'], 'x / y': ['x / y'],
+    'Ada/#50': ['Ada / #50'], 'Ada/50': ['Ada / #50'], 'Ada / 50': ['Ada / #50'],
+    '#7': ['#7', '#7'], 'a  b': ['a  b'], 'user200/': ['user200 / x'], 'a b': [],
+    'EUR/USD / #3': ['EUR/USD / #3', 'EUR / USD / #3'],
   })) {
     assert.deepEqual((await search(page, text)).map(([key]) => key), want);
   }
@@ -96,6 +107,38 @@ test('names are found as they were typed', async (t) => {
   const both = (await searchAll(page, 'EUR/USD')).map(([key]) => key);
   assert.equal(both.length, 56);
   assert.equal(new Set(both).size, 56);
+});
+
+test('markup separates the names, and the copied form finds the row', async (t) => {
+  const keys = [['AC/DC "Live"'], ['a / b', 'c'], ['a', 'b / c'], [' it\'s $5 ', '#7', 7], ['a\nb', '\u202eevil']];
+  const page = await open(t, await store('copied', keys), smallPhone);
+  await page.context().grantPermissions(['clipboard-read', 'clipboard-write']);
+  await see(page, '#rows td', 'row');
+  await picture(page, 'names-phone');
+
+  const want = [['name AC/DC "Live"'], ['name a / b', 'name c'], ['name a', 'name b / c'],
+    ['name  it\'s $5 ', 'name #7', 'integer #7'], ['escaped "a\\nb"', 'escaped "\\u202eevil"']];
+  for (const [i, parts] of want.entries()) {
+    await search(page, '');
+    const row = page.locator('#rows tr', { hasText: `row ${i}` });
+    const shown = await row.locator('bdi').evaluateAll((all) => all.map((e) => `${e.className} ${e.textContent}`));
+    assert.deepEqual(shown, parts);
+
+    await row.getByRole('button', { name: 'Copy for a command' }).tap();
+    await see(page, '#copied', 'Copied');
+    const word = await page.evaluate(() => navigator.clipboard.readText());
+    const argument = execFileSync('sh', ['-c', `printf %s ${word}`], { encoding: 'utf8' });
+    assert.equal(JSON.parse(await ctl('get', 'copied', 'accounts', argument)).value, `row ${i}`);
+    assert.ok((await search(page, word)).some(([, value]) => value === `"row ${i}"`));
+  }
+
+  // A page from another host has no clipboard without TLS.
+  await search(page, 'AC/DC "Live"');
+  await page.evaluate(() => Object.defineProperty(navigator, 'clipboard', { value: undefined }));
+  await page.getByRole('button', { name: 'Copy for a command' }).tap();
+  await see(page, '#copied', 'Copy this');
+  assert.equal(await page.evaluate(() => String(getSelection())), String.raw`'"AC/DC \"Live\""'`);
+  await picture(page, 'copy-phone');
 });
 
 test('the keyboard keeps its focus, and the address has the table, the key and the page', async (t) => {
@@ -148,8 +191,14 @@ test('a tap on a phone shows the rows', async (t) => {
   assert.ok(y >= 0 && y + height <= phone.viewport.height, `the first row is at ${y}`);
   await picture(page, 'keys-phone');
 
-  await readRows(page, () => page.getByRole('button', { name: 'Next page' }).tap());
+  // The reader has reached the last row, and continues at the top of the next page.
+  await page.locator('#rows tbody tr').last().evaluate((row) => row.scrollIntoView());
+  const next = page.getByRole('button', { name: 'Next page' }).last();
+  assert.ok(await isOnScreen(next));
+  await picture(page, 'pages-phone');
+  await readRows(page, () => next.tap());
   await see(page, '#rows code', 'xxx');
+  assert.ok(await isOnScreen(page.locator('#rows tbody tr').first()));
   assert.equal(await page.evaluate(() => document.documentElement.scrollWidth), phone.viewport.width);
 });
 
@@ -163,7 +212,7 @@ test('a search in the wrong shard leads to the right one', async (t) => {
 
   const page = await open(t, `${pageURL}#bank.s1&table=accounts&key=BTC/USD`);
   await page.locator('#rows').getByRole('link', { name: 'bank.s2' }).click();
-  await see(page, '#rows tr', '"BTC/USD""BTC/USD"');
+  await see(page, '#rows tr', 'BTC/USD"BTC/USD"');
 });
 
 test('the keys of a topic and of a timer', async (t) => {
@@ -178,8 +227,8 @@ test('the keys of a topic and of a timer', async (t) => {
 
   await client('kinds', 'call', 'Remind', 'BTC/USD');
   await page.goto(`${pageURL}#kinds&table=understudy.timer.reminder`);
-  await see(page, '#rows tr', '"BTC/USD"');
-  assert.doesNotMatch(await page.locator('#rows').innerText(), /\.~/);
+  await see(page, '#rows bdi', /^BTC\/USD$/);
+  assert.doesNotMatch(await page.locator('#rows').innerText(), /\.~|"BTC/);
 });
 
 test('quick presses of Next page turn a page each', async (t) => {

@@ -61,15 +61,15 @@ test('a failing task, a dead timer and a dead one-way call', async (t) => {
   assert.equal(await page.locator('#groups a[href="#wallet"] .warning').count(), 0);
 
   await client('wallet', 'call', 'Notify', 'BTC/USD');
-  await see(page, '[aria-label=Tasks] tr', /^webhook\d\d10.*the receiver answered <h1>503<\/h1>"BTC\/USD" at /);
+  await see(page, '[aria-label=Tasks] tr', /^webhook\d\d10.*the receiver answered <h1>503<\/h1>BTC\/USD at /);
   await see(page, '#groups a[href="#wallet"] .warning', '1');
   assert.equal(await page.locator('h1').count(), 1);
 
   await client('wallet', 'call', 'Remind', 'ada');
   await client('wallet', 'call', 'Post', 'ada');
   await expectNotices(page, 'wallet',
-    /task webhook is failing; run understudyctl dead-letters list wallet --pending/,
-    /1 timers and 1 one-way calls have failed; run understudyctl dead-letters list wallet/);
+    /task webhook is failing, .* run understudyctl dead-letters list wallet --pending/,
+    /1 timer and 1 one-way call have failed; run understudyctl dead-letters list wallet/);
   await picture(page, 'tasks');
 
   const small = await open(t, `${pageURL}#wallet`, phone);
@@ -109,7 +109,7 @@ test('a stuck move', async (t) => {
   const { Replicas: [primary] } = JSON.parse(await ctl('status', 'bank.s1', '--output', 'json'));
   await client('bank', 'cede', primary.PeerAddr, 'bank.s1', 'bank.s2');
   const page = await open(t, `${pageURL}#bank.s1`);
-  await expectNotices(page, 'bank.s1', /a move of 1 slots has not finished .* understudyctl shards move/);
+  await expectNotices(page, 'bank.s1', /a move of 1 slot has not finished .* understudyctl shards move/);
 
   await ctl('shards', 'move', 'bank');
   await see(page, '#heading', /healthy.*2,047 slots/);

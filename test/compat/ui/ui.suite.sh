@@ -1,10 +1,11 @@
 # Suite: Tests the status page and the exchange example's page in a headless browser, while replicas fail.
-# Duration: 5 minutes
-# Needs: Node.js, Chromium
+# Duration: 10 minutes
+# Needs: Linux, Node.js, Chromium, micromamba
 # Runs: weekly
 #
 # CHROMIUM (/usr/bin/chromium) is the browser. SCREENSHOT names a file for a picture of the status
 # page. Further pictures, such as table-browser.png and exchange.png, are saved beside it.
+# It installs Kubernetes' API server from conda-forge in the user's cache directory.
 
 if [[ -n ${SCREENSHOT:-} && $SCREENSHOT != /* ]]; then
 	export SCREENSHOT=$PWD/$SCREENSHOT

@@ -78,7 +78,7 @@ test('status page', async (t) => {
 
   await t.test('browses tables', async () => {
     await see('.notice', 'without disks');
-    const click = (name) => page.locator('main :is(a, button)').getByText(name, { exact: true }).click();
+    const click = (name) => page.locator('main :is(a, button)').getByText(name, { exact: true }).first().click();
     await click('Tables');
     await see('#tables tr', /itemsgoogle.protobuf.Field30/);
     await click('items');

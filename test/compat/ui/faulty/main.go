@@ -42,6 +42,9 @@ var (
 	inMemory   = flag.Bool("in-memory", false, "have no journal, although the mode is not development")
 	timeout    = flag.Duration("failure-timeout", 0, "the group's failure timeout; 0 selects the default")
 	migrate    = flag.Bool("migrate", false, "declare a migration that fails")
+	version    = flag.String("version", "", "the service's `version`")
+	compatible = flag.String("compatible", "", "a `version` that is compatible with it")
+	repaired   = flag.String("repaired", "", "the task fails until this `file` exists")
 )
 
 type (
@@ -103,13 +106,16 @@ func (wallet) trade(ctx context.Context, in *text) (*empty, error) {
 	return new(empty), nil
 }
 
-// notify starts a task that keeps failing.
+// notify starts a task that fails until its receiver is repaired.
 func (wallet) notify(ctx context.Context, in *text) (*empty, error) {
 	webhook.Start(ctx, understudy.Key(in.Value), in)
 	return new(empty), nil
 }
 
 func failWebhook(context.Context, string, *text) (*empty, error) {
+	if _, err := os.Stat(*repaired); err == nil {
+		return new(empty), nil
+	}
 	return nil, errors.New("the receiver answered <h1>503</h1>")
 }
 
@@ -182,6 +188,12 @@ func serve(ctx context.Context, self *grpc.ClientConn) error {
 	opts := []replica.Option{replica.WithName(*name), replica.WithStateQuota(*quota), replica.WithCallees(self)}
 	if *shard != "" {
 		opts = append(opts, replica.WithShard(*shard))
+	}
+	if *version != "" {
+		opts = append(opts, replica.WithVersion(*version))
+	}
+	if *compatible != "" {
+		opts = append(opts, replica.WithCompatibleVersions(*compatible))
 	}
 	if *timeout > 0 {
 		opts = append(opts, replica.WithFailureTimeout(*timeout))
