@@ -8,8 +8,10 @@ import (
 	"math/rand/v2"
 	"net"
 	"net/url"
+	"os"
 	"os/exec"
 	"slices"
+	"strconv"
 	"strings"
 	"testing"
 	"time"
@@ -239,7 +241,10 @@ func TestGetScanAndThePageFindARowByItsNameAsTyped(t *testing.T) {
 	s := startKeyShop(t)
 	s.want(exitOK, ``, "call", "shop", "Name", "{}")
 
-	for _, name := range randomNames() {
+	// All names take about 40 s of CPU time, so make test looks for a sample of them.
+	every, _ := strconv.Atoi(os.Getenv("UNDERSTUDY_EVERY"))
+	for sample := range slices.Chunk(randomNames(), max(every, 1)) {
+		name := sample[0]
 		account := tables.Key(name)
 		s.wantRow(account, s.find(account, name, "get", "--", "shop", "accounts"))
 		s.wantRow(tables.Key(name, 7), s.find(account, name, "scan", "--", "shop", "orders"))
