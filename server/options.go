@@ -1,7 +1,6 @@
 package server
 
 import (
-	"context"
 	"io"
 	"os"
 
@@ -81,55 +80,6 @@ func WithReplicaOptions(opts ...replica.Option) Option {
 // ordinary Go. It is short for [WithReplicaOptions] with [replica.WithOrdinaryHandlers]. A
 // service with tables needs either this option or [replica.WithDeterministic].
 func WithOrdinaryHandlers() Option { return WithReplicaOptions(replica.WithOrdinaryHandlers()) }
-
-// WithUser identifies callers with the program's own authentication, whichever metadata that reads.
-// authenticate returns a context with the caller, or a status error; the AuthFunc of
-// go-grpc-middleware is such a function. user returns the stable name of the caller in that
-// context, or "" if it has none. The name must include the tenant if a user has several. Both
-// functions may be called concurrently.
-//
-// The option sets [replica.WithSessionAuth], because session streams bypass the interceptors, and
-// [replica.WithPrincipal], so that no user receives another's stored reply. It installs no
-// interceptor: keep the one that calls authenticate, or handlers will not find the user.
-//
-// authenticate also checks every call that a stock client makes to a replicated service. To keep a
-// method public, such as a login, return ctx unchanged if grpc.Method reports that method. A
-// library client must send its token with grpc.WithPerRPCCredentials, and declare its user with
-// transport.WithPrincipal.
-func WithUser(authenticate func(context.Context) (context.Context, error), user func(context.Context) string) Option {
-	if authenticate == nil || user == nil {
-		return newOption(func(o *options) { o.problems.AddIf(true, "WithUser: a function is nil") })
-	}
-
-	checkSession := func(ctx context.Context) error {
-		_, err := authenticate(ctx)
-		return err
-	}
-	identify := func(ctx context.Context) string {
-		if name := user(ctx); name != "" {
-			return name
-		}
-
-		// No interceptor has authenticated this call, for example because its handler does that
-		// itself. Its callers would otherwise all be anonymous, and share their idempotency keys.
-		authenticated, err := authenticate(ctx)
-		if err != nil {
-			return ""
-		}
-		return user(authenticated)
-	}
-	return WithReplicaOptions(replica.WithSessionAuth(checkSession), replica.WithPrincipal(identify))
-}
-
-// WithoutSessionAuth confirms that anyone who reaches the client port may open a session, as in a
-// public service whose interceptors only log.
-//
-// Each library client opens a session stream, which bypasses the server's interceptors. A stranger
-// could use it to occupy the replicas' memory and delay other clients. With Config.Insecure or
-// Config.AnonymousClients no certificate protects that stream, so a server with interceptors fails
-// to start unless it has [WithUser], replica.WithSessionAuth or this option. The option removes no
-// check that another has set.
-func WithoutSessionAuth() Option { return newOption(func(o *options) { o.allowsOpenSessions = true }) }
 
 // WithServerOptions adds gRPC options. Interceptors from grpc.ChainUnaryInterceptor and
 // grpc.ChainStreamInterceptor follow Understudy's. grpc.Creds has no effect; set Config.TLS.

@@ -2,7 +2,9 @@ package server_test
 
 import (
 	"context"
+	"errors"
 	"fmt"
+	"strings"
 	"testing"
 
 	"google.golang.org/grpc"
@@ -133,4 +135,36 @@ func TestWithUserNeedsBothFunctions(t *testing.T) {
 	t.Parallel()
 	err := runCounter(t.Context(), newDeployment(t).config("a"), register, server.WithUser(authenticate, nil))
 	wantMentions(t, fmt.Sprint(err), "WithUser: a function is nil")
+}
+
+// Neither a session stream nor the check of a stock client's call passes the interceptor that masks
+// the errors of authenticate.
+func TestWithUserRevealsOnlyTheTextOfADenial(t *testing.T) {
+	t.Parallel()
+	const secret = "made-up-password"
+	denial := status.Error(codes.Unauthenticated, "unknown API key")
+	cases := map[string]struct {
+		err  error
+		code codes.Code
+		text string
+	}{
+		"plain":     {errors.New(secret), codes.Unknown, "log"},
+		"temporary": {status.Error(codes.Unavailable, secret), codes.Unavailable, "log"},
+		"wrapped":   {fmt.Errorf("%s: %w", secret, denial), codes.Unauthenticated, "unknown API key"},
+	}
+	failByKey := func(ctx context.Context) (context.Context, error) {
+		key := strings.Join(metadata.ValueFromIncomingContext(ctx, "x-api-key"), "")
+		return ctx, cases[key].err
+	}
+	d := newDeployment(t)
+	_, backup, _ := d.startPair(server.WithOrdinaryHandlers(), server.WithUser(failByKey, userOf))
+	conn := d.dialStock(backup.Listen, d.ca.Issue(t.TempDir(), "none", "app"))
+
+	for key, want := range cases {
+		_, err := add(metadata.AppendToOutgoingContext(t.Context(), "x-api-key", key), conn, 1)
+		if status.Code(err) != want.code || strings.Contains(fmt.Sprint(err), secret) {
+			t.Errorf("%s: got %v, want %v without the secret", key, err, want.code)
+		}
+		wantMentions(t, fmt.Sprint(err), want.text)
+	}
 }
