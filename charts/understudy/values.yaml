@@ -4,7 +4,7 @@
 # it: the replicas would wait for groups that do not exist.
 service: ""
 
-# Your program, which calls server.Main, as the entry point, and understudyctl at /understudyctl.
+# Your program, which uses package server, as the entry point, and understudyctl at /understudyctl.
 # env can hold further settings of docs/reference/flags.md.
 image: ""
 args: []
