@@ -105,7 +105,7 @@ func TestMistypedValuesNameTheSettingAndAValidForm(t *testing.T) {
 	}
 }
 
-// UPGRADING.md gives these commands for a release that has a mistyped value.
+// docs/operations/kubernetes.md gives these commands for a release that has a mistyped value.
 func TestReleaseWithAMistypedValueCanBeCorrected(t *testing.T) {
 	c := newCluster(t)
 	c.run(append([]string{"helm", "install", "--skip-schema-validation"},
