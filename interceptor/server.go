@@ -51,6 +51,9 @@ func StreamServerInterceptor(r Replica) grpc.StreamServerInterceptor {
 // replaces that setting; give it a Time of 1 s and a Timeout of 5 minutes. Clients may then ping
 // the server every 5 s, unless a later grpc.KeepaliveEnforcementPolicy says otherwise.
 //
+// The pings do not reach a client behind a proxy that terminates HTTP/2, an HTTP server, a Unix
+// socket or a second listener, so enable keepalive there.
+//
 // If your keepalive parameters set MaxConnectionAge, also set MaxConnectionAgeGrace. Otherwise a
 // client keeps checking its old connection, and its calls can hang if the new one dies silently.
 func ServerOptions(r Replica) []grpc.ServerOption {

@@ -28,6 +28,12 @@ import (
 // streams then add another maxBytes (at least 128 MiB), the log is dropped and joins fail. See
 // [Status.ReplayLogBytes].
 //
+// The log never shrinks, and the time to join grows with it, so raise maxBytes before the log
+// reaches it. One nondeterministic reply prevents all later joins, and all restarts from a journal.
+// Declare such a method read-only or primary-only, or reject it in a server interceptor. Every
+// later release must also reproduce the replies of the whole log, and execute calls faster than
+// they arrive.
+//
 // Sessions add to the log too. At the limit, even a retry with an idempotency key fails. With a
 // journal, each checkpoint holds the whole log, and aborts the ordered streams that stay open.
 // Close must not wait for running handlers, and no unreplicated service may use the discarded

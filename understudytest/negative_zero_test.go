@@ -180,8 +180,8 @@ func (c *cell) Restore(r io.Reader) error {
 	return errors.Join(err, proto.Unmarshal(b, c.value))
 }
 
-// This tests the trap in docs/guides/own-state.md, and its remedy. If protobuf's Clone starts to
-// preserve negative zero, the test fails, and the guides must name the last affected version.
+// This tests the trap that replica.Snapshotter names, and its remedy. If protobuf's Clone starts to
+// preserve negative zero, the test fails, and that comment must name the last affected version.
 func TestSnapshotKeepsNegativeZeroUnlessItUsesClone(t *testing.T) {
 	for _, clones := range []bool{false, true} {
 		synctest.Test(t, func(t *testing.T) {

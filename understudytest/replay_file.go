@@ -31,6 +31,10 @@ import (
 // file lacks the result of a side effect or nested call, its handler waits until the loop ends, and
 // then receives an error. A call that an operator has skipped is skipped. Reads are not in the log.
 //
+// A handler that calls another service still needs a connection, although nothing is sent on it.
+// For a group, use [Cluster.Dial] of a cluster with that [Name] and no replicas. For a plain gRPC
+// server, dial an unused address with interceptor.ExternalDialOptions.
+//
 // An ordinary handler does not run either. Its step has the request, the reply and the writes of
 // the original run, whatever the handler would compute now.
 //

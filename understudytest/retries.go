@@ -43,6 +43,9 @@ type Send func(idempotencyKey string, arguments ...any) error
 //     or with the release or the year; and
 //   - a run that goes wrong only after several failures, for example by giving up at the third.
 //
+// If run calls another group, call send in a client interceptor. check stops that group, so let the
+// interceptor answer in its place if run sends more after the call.
+//
 // It fails these services although they can be correct, so do not pass their requests to send:
 //
 //   - a side effect that sends constant arguments, also in a primary-only handler;
