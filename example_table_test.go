@@ -382,6 +382,10 @@ func describeRow(_ any, ctx context.Context, name *wrapperspb.StringValue) (*wra
 
 // Existing data is imported in numbered batches, which are safe to repeat. The import also sets the
 // timers, and gives each lease a long first term. See docs/guides/move-from-raft.md.
+//
+// A timer's handler holds the keys of the call that set it. The import has none, so each imported
+// timer runs alone, as do the timers that its handler sets. If slow handlers need keys, set their
+// timers through a method that has those.
 func ExampleTable_import() {
 	started := make(chan string, 2)
 	start := func(ctx context.Context, job understudy.Path) error {

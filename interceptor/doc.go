@@ -251,11 +251,21 @@
 // context values. An open stream can end with Unavailable when the primary role moves between such
 // replicas. No other difference between the chains is detected.
 //
-// The entry replica also runs them in the three cases that docs/guides/interceptors.md lists. With
-// a tap handle or HTTP, a value from TagConn is such a case too. The read then fails with
-// FailedPrecondition if an interceptor replaces the context or wraps the stream, and a panic
-// crashes the entry replica, as in plain gRPC. Wherever the entry replica runs them, they receive
-// a status in place of a Go error, and the primary logs an ordinary handler's own status.
+// In three cases the primary could admit a caller whom the server's checks reject, so the entry
+// replica runs the interceptors of every call:
+//
+//   - The server has other credentials than gRPC's TLS or plaintext, such as ALTS. Use TLS, or
+//     identify callers in replica.WithPrincipal.
+//   - Registrar receives anything but the *grpc.Server of Serve. Wrap the result of Registrar, and
+//     not its argument.
+//   - A tap handle or HTTP middleware, such as a router or a tracer, has added a context value.
+//     With either, a value from TagConn counts too. Pass on the original context, put the value in
+//     a header, and overwrite any that the client has sent.
+//
+// A read then fails with FailedPrecondition if an interceptor replaces the context or wraps the
+// stream. So does an ordinary write, and in the third case it always does. A panic crashes the
+// entry replica, as in plain gRPC. Wherever the entry replica runs the interceptors, they receive a
+// status in place of a Go error, and the primary logs an ordinary handler's own status, unmasked.
 //
 // # Codecs
 //

@@ -42,6 +42,16 @@ import (
 // directory too. They make no call, so ca.crt is enough. Keep these settings out of
 // UNDERSTUDY_ETCD, which a mirror refuses.
 //
+// All replicas need the same principal. Otherwise a call that spans a failover ends as Unknown, and
+// the called service refuses the calls that an earlier primary has queued. A renewed certificate
+// with the same first DNS name keeps the principal. For any other change:
+//
+//  1. Let the called service accept both principals.
+//  2. Pause the clients and the timers whose handlers call it.
+//  3. Retry or discard the dead letters, and wait until understudy_replica_outbox_calls is 0.
+//  4. Give all replicas the new credentials, and restart them one at a time.
+//  5. Resume the calls, and remove the old principal from the called service.
+//
 // A call returns Unknown if it has no deadline and its reply takes over 10 s, or if the calling
 // group has had no primary for 30 s, so that its session has expired. It also does if a new
 // primary's retry is rejected or cannot be sent, because the former primary's attempt may still

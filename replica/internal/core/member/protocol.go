@@ -34,7 +34,9 @@ func (m *State) adoptProtocol(protocol uint32) {
 	}
 	m.groupProtocol.Store(protocol)
 
-	// A client learns the result of embeddedKeys only from the Welcome of a new stream.
+	// A client learns the result of embeddedKeys only from the Welcome of a new stream. It never
+	// forgets the mark of a task, so a lagging replica cannot undo that. A call that begins before
+	// the reconnection has no mark.
 	if earlier < format.RecordProtocol && protocol >= format.RecordProtocol {
 		for cs := range m.clients.attached {
 			if cs.bound {
