@@ -21,7 +21,7 @@ extract() {
 	git archive "$2" | tar -x -C "$SCRATCH/$1"
 }
 
-# link builds the program $2 of test/compat/upgrade with the library in $SCRATCH/$1.
+# link builds the program $2 of test/compat/upgrade with the library in $SCRATCH/$1, and the tags $3.
 link() {
 	local library=github.com/understudy-rpc/understudy module
 	cp test/go.mod "$SCRATCH/$1.mod"
@@ -29,7 +29,7 @@ link() {
 	for module in "" /journal/archive /journal/disk; do
 		go mod edit -replace "$library$module=$SCRATCH/$1$module" "$SCRATCH/$1.mod"
 	done
-	go -C test build -modfile "$SCRATCH/$1.mod" -mod mod -tags earlier -o "$SCRATCH/bin/$1/" "./compat/upgrade/cmd/$2"
+	go -C test build -modfile "$SCRATCH/$1.mod" -mod mod -tags "$3" -o "$SCRATCH/bin/$1/" "./compat/upgrade/cmd/$2"
 }
 
 extract old "$FROM"
@@ -37,13 +37,17 @@ go -C "$SCRATCH/old/test" build -o "$SCRATCH/ledger" ./harness/cmd/ledger
 
 # A commit before the freeze, whose logs this tree replays differently; see UPGRADING.md.
 extract unfrozen 19db72a6ec7cda621a84f20c7dff8eb09b401cc3
-link unfrozen quotes
+link unfrozen quotes earlier
 
 # An activation needs a build of an earlier protocol, which the previous release may not be.
 protocols=$(tools/frozen.sh protocols)
 while read -r protocol commit; do
 	extract "protocol$protocol" "$commit"
-	link "protocol$protocol" payouts
+	tags=
+	if [ "$protocol" -lt 4 ]; then # it has no ordinary handlers
+		tags=earlier
+	fi
+	link "protocol$protocol" payouts "$tags"
 	go -C "$SCRATCH/protocol$protocol/cmd/understudyctl" build -o "$SCRATCH/bin/protocol$protocol/" .
 done <<<"$protocols"
 go -C test build -o "$SCRATCH/bin/new/" ./compat/upgrade/cmd/...

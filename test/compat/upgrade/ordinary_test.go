@@ -89,6 +89,43 @@ func TestRollingUpgradeTurnsOrdinaryHandlersOnAndOff(t *testing.T) {
 	mirror.awaitEqual()
 }
 
+// Each build applies the outcomes of the other, and the old one replays a journal that has both.
+func TestOrdinaryHandlersOfBothBuildsShareAGroup(t *testing.T) {
+	g := newGroup(t, "payouts", 3)
+	g.flags = append(g.flags, "-receiver", g.dir, "-stock-clients", "-ordinary")
+	old := previousBuild()
+	canary := g.members[0]
+
+	g.start(old, g.members...)
+	g.awaitInSync()
+	load := startCounting(g)
+	defer load.stop()
+
+	g.replace(canary, newBuild)
+	load.wantRuns("an old primary", true)
+	g.mustCtl(newBuild, "handover", node.Group, canary.name)
+	load.wantRuns("a new primary", true)
+
+	g.awaitInSync()
+	g.kill(canary)
+	g.start(old, canary)
+	g.awaitInSync()
+	load.wantRuns("rolled back", true)
+
+	for _, m := range g.members {
+		g.replace(m, newBuild)
+	}
+	g.mustCtl(newBuild, "finalize-upgrade", node.Group)
+	if got := g.status().Protocol; got != wire.Protocol {
+		t.Fatalf("the group has protocol %d after finalize-upgrade, want %d", got, wire.Protocol)
+	}
+	load.wantRuns("activated", true)
+
+	load.stop()
+	load.wantEachCommittedOnce()
+	g.awaitInSync()
+}
+
 // A counting is a load of calls and tasks, each of which counts its commits under a key of its own.
 type counting struct {
 	*group

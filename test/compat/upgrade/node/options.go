@@ -10,7 +10,7 @@ import (
 
 var isOrdinary = flag.Bool("ordinary", false, "use ordinary handlers")
 
-// newestOptions returns the selected options that the earlier builds lack.
+// newestOptions returns the selected options that the builds before protocol 4 lack.
 func newestOptions() []replica.Option {
 	if *isOrdinary {
 		return []replica.Option{replica.WithOrdinaryHandlers()}
