@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/understudy-rpc/understudy/internal/tables"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
@@ -16,9 +17,26 @@ import (
 // Nothing less shows a rollback. A release that has forgotten or renamed a table, and that of
 // another service, also lack tables of the record, and may add none.
 
-// HasRun reports whether the group has replaced a release with the same tables, methods and
+// MayCarry reports whether release may lack tables and methods of record.
+func MayCarry(record, release *pb.Schema) bool {
+	return hasRun(record, release) && findFormerTimer(record, release) == ""
+}
+
+// findFormerTimer returns the name of a task of record that release declares as a timer, or "".
+// Both use one table, so release would run its timer's handler in place of the task.
+func findFormerTimer(record, release *pb.Schema) string {
+	for _, t := range record.GetTables() {
+		name := t.GetName()
+		if HasTable(release, tables.TimerTable(name)) && HasTask(record, name) && !HasTask(release, name) {
+			return name
+		}
+	}
+	return ""
+}
+
+// hasRun reports whether the group has replaced a release with the same tables, methods and
 // migrations as release.
-func HasRun(record, release *pb.Schema) bool {
+func hasRun(record, release *pb.Schema) bool {
 	earlier := record.GetEarlierReleases()
 	return len(earlier) > 0 && slices.Contains(earlier, Fingerprint(release))
 }
@@ -71,7 +89,7 @@ func Carry(record, release *pb.Schema) *pb.Schema {
 	lacked := slices.DeleteFunc(slices.Clone(record.GetTables()), func(t *pb.TableSchema) bool {
 		return HasTable(release, t.GetName())
 	})
-	if !slices.ContainsFunc(lacked, (*pb.TableSchema).GetHasRows) || !HasRun(record, release) {
+	if !slices.ContainsFunc(lacked, (*pb.TableSchema).GetHasRows) || !MayCarry(record, release) {
 		return release
 	}
 
@@ -93,7 +111,7 @@ func Carry(record, release *pb.Schema) *pb.Schema {
 // CarriedTables returns the sorted names of the tables of record that release carries, whether or
 // not they have rows.
 func CarriedTables(record, release *pb.Schema) (names []string) {
-	if !HasRun(record, release) {
+	if !MayCarry(record, release) {
 		return nil
 	}
 	for _, t := range record.GetTables() {

@@ -285,6 +285,25 @@ func TestOldBackupsApplyAnOrderedReadOfANewMethod(t *testing.T) {
 	})
 }
 
+// Unimplemented would promise that the canary has not executed the call.
+func TestCallOfANewMethodHasAnUnknownOutcomeIfTheCanaryDies(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
+		g := startGroup(t, oldRelease)
+		canary := g.promote(newRelease)
+		g.want(weekly.Record, "first", "1")
+
+		replies := simnet.Link{From: g.Replica(canary).Status().Name, To: "client"}
+		g.KillWhen(canary, replies, g.Network().Writes()[replies]+1, true)
+		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+		defer cancel()
+		_, err := weekly.Call(ctx, g.conn, weekly.Record, "second")
+		wantError(t, err, "the outcome is unknown: Unimplemented")
+
+		g.Reap(canary)
+		g.want(weekly.Add, "third", weekly.ByOld)
+	})
+}
+
 func TestOldReleaseRestoresASnapshotOfTheNewOne(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		g := startGroup(t, oldRelease)
@@ -386,6 +405,25 @@ func TestOnlyAReleaseThatHasRunMayLackATable(t *testing.T) {
 			})
 		})
 	}
+}
+
+// The old release would fire the timers of the task with its own handler, and so lose the task.
+func TestReleaseCarriesNoTaskThatHasTheNameOfItsTimer(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
+		timer := understudy.NewTimer("invoice").Handle(func(context.Context, understudy.Path) error { return nil })
+		old := declaring(oldRelease, weekly.Totals, timer)
+		g := startGroup(t, old, understudytest.AllowMismatches())
+		g.promote(canaryRelease)
+		g.want(weekly.Record, weekly.Late, "1")
+		if n := g.quarantined(); n != 2 {
+			t.Errorf("%d old backups are quarantined, want 2", n)
+		}
+
+		joiner := g.backup()
+		g.Kill(joiner)
+		g.LoseDisk(joiner)
+		wantError(t, g.Deploy(old, joiner), `timer "invoice" has become a task`)
+	})
 }
 
 func wantError(t *testing.T, err error, cause string) {

@@ -50,7 +50,7 @@ func (a *App) followRecord(record *pb.Schema) {
 	a.tables.SetCarried(schema.CarriedTables(record, a.Release()))
 
 	var standIns map[string]*Method
-	if schema.HasRun(record, a.Release()) {
+	if schema.MayCarry(record, a.Release()) {
 		standIns = a.newStandIns(record)
 	}
 	a.standIns.Store(&standIns)
