@@ -11,8 +11,12 @@ import (
 // that handler. They then need no deterministic schedule. The zero value is ready for concurrent
 // use.
 type goroutines struct {
-	spawned  sync.WaitGroup
 	panicked atomic.Pointer[error]
+
+	// A sync.WaitGroup could panic, because a goroutine that outlives the handler may call spawn
+	// during awaitSpawned.
+	mu      sync.Mutex
+	spawned []chan struct{} // each is closed when its function has returned
 }
 
 // InCoroutine implements turn.Effects. Every goroutine may perform side effects.
@@ -21,7 +25,11 @@ func (*goroutines) InCoroutine() bool { return true }
 // spawn is like turn.Effects.Spawn.
 func (g *goroutines) spawn(app *App, env *turn.Turn, f func()) (wait func()) {
 	done := make(chan struct{})
-	g.spawned.Go(func() {
+	g.mu.Lock()
+	g.spawned = append(g.spawned, done)
+	g.mu.Unlock()
+
+	go func() {
 		var err error
 		defer close(done)
 		defer func() {
@@ -30,11 +38,26 @@ func (g *goroutines) spawn(app *App, env *turn.Turn, f func()) (wait func()) {
 			}
 		}()
 		app.protect(env, &err, f)
-	})
+	}()
 	return func() { <-done }
 }
 
-func (g *goroutines) awaitSpawned() { g.spawned.Wait() }
+// awaitSpawned waits for the functions, including those that they spawn meanwhile.
+func (g *goroutines) awaitSpawned() {
+	for {
+		g.mu.Lock()
+		spawned := g.spawned
+		g.spawned = nil
+		g.mu.Unlock()
+
+		if len(spawned) == 0 {
+			return
+		}
+		for _, done := range spawned {
+			<-done
+		}
+	}
+}
 
 // panicError returns the call's error if one of the functions has panicked, and otherwise nil.
 func (g *goroutines) panicError() error {
