@@ -12,7 +12,7 @@ func (c *Cluster) reportLateUses(n *node) {
 	for _, name := range slices.Sorted(maps.Keys(handlers)) {
 		if handlers[name].LateUses > 0 {
 			c.t.Errorf("%s: a goroutine of %s has used the state after its handler had returned, so it has read "+
-				"nothing, and its writes are lost; start it with understudy.Go, or use a Task", n.host, name)
+				"nothing, and its writes are lost; wait for it in the handler, or use a Task", n.host, name)
 		}
 	}
 }

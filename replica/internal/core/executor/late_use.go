@@ -38,7 +38,7 @@ func (l *lateUses) all() map[string]int64 {
 func (a *App) ReportLateUse(handler string) {
 	a.lateUses.add(handler)
 	a.logThrottled(slog.LevelError, "a goroutine has used the state after its handler had returned; it reads "+
-		"nothing, and its writes are lost; start it with understudy.Go, or use a Task", handler,
+		"nothing, and its writes are lost; wait for it in the handler, or use a Task", handler,
 		"method", handler, "stack", currentStack())
 }
 
