@@ -12,6 +12,7 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
@@ -214,6 +215,74 @@ func TestCallWhoseDeadlinePassesInTheSecondWaitCommitsNothing(t *testing.T) {
 	})
 }
 
+// The handler logs the error, so it must name the cause.
+func TestFetchAndNestedCallReportThatTheDeadlineHasPassed(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
+		front, _ := build{}.startWithLedger(t)
+		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+		defer cancel()
+
+		errs := make(chan error, 2)
+		_, err := invoke(ctx, front.conn, write, "ann", func(ctx context.Context) (string, error) {
+			errs <- fetch(ctx, func() { time.Sleep(2 * time.Second) })
+			_, err := callLedger(read, increment("ann"))(ctx)
+			errs <- err
+			return "", err
+		})
+		front.wantCode(err, codes.DeadlineExceeded)
+
+		// The client's cancellation may arrive before the replica's own deadline passes.
+		for range cap(errs) {
+			if err := <-errs; status.Code(err) != codes.DeadlineExceeded && status.Code(err) != codes.Canceled {
+				t.Errorf("the handler has got %v", err)
+			}
+		}
+	})
+}
+
+// The first run is still fetching when the interceptor starts the second, which commits.
+func TestInterceptorRetriesASlowFetch(t *testing.T) {
+	timeOut := func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
+		first, cancel := context.WithTimeout(ctx, 100*time.Millisecond)
+		defer cancel()
+		if reply, err := next(first, req); status.Code(err) != codes.DeadlineExceeded {
+			return reply, err
+		}
+		return next(ctx, req)
+	}
+	hedge := func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
+		second := time.AfterFunc(100*time.Millisecond, func() { _, _ = next(ctx, req) })
+		defer second.Stop()
+		return next(ctx, req)
+	}
+
+	type retrier struct {
+		way
+		intercept grpc.UnaryServerInterceptor
+	}
+	cases := map[string]retrier{}
+	for name, w := range ways {
+		cases["timeout, "+name] = retrier{w, timeOut}
+		cases["hedge, "+name] = retrier{w, hedge}
+	}
+
+	forEach(t, cases, func(t *testing.T, c retrier) {
+		g := c.start(t, c.intercept)
+		var runs atomic.Int32
+		slowAtFirst := func(ctx context.Context) (string, error) {
+			if runs.Add(1) == 1 {
+				return afterFetch(time.Second, increment("ann"))(ctx)
+			}
+			return afterFetch(time.Millisecond, increment("ann"))(ctx)
+		}
+
+		g.want("the call", g.send(write, request("ann", slowAtFirst), ""), "1")
+		g.want("the runs", fmt.Sprint(runs.Load()), "2")
+		g.want("the next call", g.write("ann", increment("ann")), "2")
+		g.wantEqualReplicas()
+	})
+}
+
 func TestMisplacedFetchFailsTheCall(t *testing.T) {
 	pause := func() { time.Sleep(time.Millisecond) }
 	readLedger := callLedger(read, func(context.Context) (string, error) { return "", nil })
@@ -376,6 +445,28 @@ func TestFetchingCallsWaitForAChangeInTheirOrder(t *testing.T) {
 		if !slices.IsSorted(order) {
 			t.Errorf("the calls have acquired the row in the order %v", order)
 		}
+	})
+}
+
+// The woken call goes first, but needs the only permit, which the fetching call has.
+func TestFetchYieldsItsPermitToAWokenCall(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
+		g := build{options: []replica.Option{replica.WithConcurrencyLimit(write, 1)}}.start(t)
+		woken := g.begin("ann", func(ctx context.Context) (string, error) {
+			if get(ctx, "ann") == "" {
+				return "", understudy.RetryOnChange(nil, time.Minute)
+			}
+			return appendTo("ann", ";woken")(ctx)
+		})
+		time.Sleep(time.Second)
+		fetching := g.begin("ann", afterFetch(time.Second, appendTo("ann", ";fetched")))
+		time.Sleep(100 * time.Millisecond)
+
+		g.wantWithin(2*time.Second, "the calls", func() {
+			_, err := g.call(keyless, "ann", appendTo("ann", "changed"))
+			g.must(errors.Join(err, <-woken, <-fetching))
+		})
+		g.wantRow("ann", "changed;woken;fetched")
 	})
 }
 
