@@ -66,8 +66,8 @@ func (s *Server) isOrdinary(name string) bool {
 
 // localReadContext is the parent context of a read or an ordinary write on a LocalStream. It takes
 // the values that it lacks from the context that captureContext has saved. The call has its own
-// metadata and response, and Server.beginRead adds its client's peer, so it sees nothing of that
-// RPC's caller.
+// metadata and response, and Server.beginDelegated adds its client's peer, so it sees nothing of
+// that RPC's caller.
 type localReadContext struct {
 	context.Context
 	rpc context.Context

@@ -33,7 +33,7 @@ func (s *Server) interceptStream(
 
 	// m is nil for an unreplicated method. A stock client's read that an entry replica has
 	// forwarded was admitted at the peer port, and comes here only to pass the user's interceptors.
-	if m := s.app.Method(info.FullMethod); m != nil && !isForwardedRead(ss.Context()) {
+	if m := s.app.Method(info.FullMethod); m != nil && !isDelegated(ss.Context()) {
 		// Registrar declares every stream bidirectional. Show later interceptors the real kind.
 		info.IsClientStream = m.ClientStreams
 		info.IsServerStream = m.ServerStreams
@@ -87,7 +87,7 @@ var errWrappedStream = status.Error(codes.FailedPrecondition, "understudy: an ea
 func (s *Server) decodeBefore(chain grpc.StreamServerInterceptor) grpc.StreamServerInterceptor {
 	return func(srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
 		m := s.app.Method(info.FullMethod)
-		if m == nil || isForwardedRead(ss.Context()) {
+		if m == nil || isDelegated(ss.Context()) {
 			return chain(srv, ss, info, handler)
 		}
 		info.IsClientStream = m.ClientStreams

@@ -63,7 +63,7 @@ func (c *serverStream) SendHeader(md metadata.MD) error {
 
 // compressorHeader returns the metadata that names the compressor, or nil without compression.
 func (c *serverStream) compressorHeader() metadata.MD {
-	if c.forwarded != nil {
+	if c.delegated != nil {
 		return nil // the interceptors of a forwarded read cannot select one
 	}
 

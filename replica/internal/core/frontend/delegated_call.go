@@ -39,10 +39,12 @@ var (
 	errMalformedOutput = status.Error(codes.Internal, "understudy: malformed message in a forwarded stream")
 )
 
-// forwardedRead is one attempt of a stock client's read at the primary, or of a write that was
-// forwarded like one; see stock_read.go and stock_write.go. It is also the context of the
-// interceptors and the handler, with the client's metadata and peer.
-type forwardedRead struct {
+// A delegatedCall is one attempt of a stock client's call, which the primary serves as if that
+// client had connected to it. An entry replica delegates the calls whose handlers need the client's
+// context: reads (stock_read.go), and writes with an ordinary handler (stock_write.go).
+//
+// It is also the context of the interceptors and the handler, with the client's metadata and peer.
+type delegatedCall struct {
 	context.Context
 	method     *executor.Method
 	unverified bool // see forward.Reader
@@ -51,7 +53,7 @@ type forwardedRead struct {
 	stats  []stats.Handler // those that have tagged the context
 	began  time.Time
 
-	response response // of a unary read
+	response response // of a unary call
 
 	// These are for a write.
 	marks      retryMarks
@@ -60,10 +62,10 @@ type forwardedRead struct {
 	prepareErr error
 }
 
-type forwardedReadKey struct{}
+type delegatedCallKey struct{}
 
-// isForwardedRead reports whether ctx belongs to a read that the peer listener has admitted.
-func isForwardedRead(ctx context.Context) bool { return ctx.Value(forwardedReadKey{}) != nil }
+// isDelegated reports whether ctx belongs to a call that the peer listener has admitted.
+func isDelegated(ctx context.Context) bool { return ctx.Value(delegatedCallKey{}) != nil }
 
 // decodeReader decodes the values of forward.ReaderKey. There is none if the entry replica's
 // release takes a read-only method for a write. It has then run the interceptors itself.
@@ -77,20 +79,23 @@ func decodeReader(encoded []string) (reader forward.Reader, err error) {
 	return reader, nil
 }
 
-// beginRead runs at the primary when an entry replica forwards a stock client's read. It returns a
-// context with that client's metadata and peer, which ends with rpc. reader is the entry replica's
-// description of the client. The caller must serve the read through Server.runRead.
+// beginDelegated runs at the primary when an entry replica delegates a stock client's call. It
+// returns a context with that client's metadata and peer, which ends with rpc. reader is the entry
+// replica's description of the client. The caller must serve the call through Server.runDelegated.
 //
-// Normally the read is unverified. beginRead refuses the read if the two replicas disagree on that,
-// as they can during an upgrade.
-func (s *Server) beginRead(rpc context.Context, m *executor.Method, reader forward.Reader) (*forwardedRead, error) {
+// Normally the call is unverified: the entry replica has left the interceptors to the primary.
+// beginDelegated refuses the call if the two replicas disagree on that, as they can during an
+// upgrade.
+func (s *Server) beginDelegated(
+	rpc context.Context, m *executor.Method, reader forward.Reader,
+) (*delegatedCall, error) {
 	// The interceptors to run are those of the client port, s.public. This replica may have been
 	// unable to find them in its gRPC server.
 	if reader.Unverified && !s.public.knowsInterceptors.Load() {
 		return nil, errUnknownInterceptors
 	}
 
-	// The entry replica has interceptors, but this one has none, so the read would bypass their
+	// The entry replica has interceptors, but this one has none, so the call would bypass their
 	// checks.
 	hasInterceptors := s.public.hasUserInterceptors(m)
 	if reader.NeedsInterceptors && !hasInterceptors {
@@ -121,67 +126,67 @@ func (s *Server) beginRead(rpc context.Context, m *executor.Method, reader forwa
 
 	client := s.peers.Decode(reader.Peer)
 	ctx := peer.NewContext(metadata.NewIncomingContext(rpc, md), client)
-	return &forwardedRead{Context: ctx, method: m, unverified: reader.Unverified, client: client, marks: marks}, nil
+	return &delegatedCall{Context: ctx, method: m, unverified: reader.Unverified, client: client, marks: marks}, nil
 }
 
-// runRead calls serve, and reports the read to the stats handlers. A panic in either fails only
-// this read.
-func (s *Server) runRead(r *forwardedRead, serve func() error) error {
-	return s.protect(r.method, func() error {
-		r.tag(s.public.transport.Stats, r.client)
-		err := s.protect(r.method, serve)
-		r.end(err)
+// runDelegated calls serve, and reports the call to the stats handlers. A panic in either fails
+// only this call.
+func (s *Server) runDelegated(d *delegatedCall, serve func() error) error {
+	return s.protect(d.method, func() error {
+		d.tag(s.public.transport.Stats, d.client)
+		err := s.protect(d.method, serve)
+		d.end(err)
 		return err
 	})
 }
 
 // tag lets the stats handlers add their context values, such as a span. They receive only the
 // beginning and the end of the call, because the entry replica reports its messages.
-func (r *forwardedRead) tag(handlers []stats.Handler, client *peer.Peer) {
+func (d *delegatedCall) tag(handlers []stats.Handler, client *peer.Peer) {
 	if len(handlers) == 0 {
 		return
 	}
-	r.stats = handlers
-	r.began = time.Now()
+	d.stats = handlers
+	d.began = time.Now()
 
 	for _, h := range handlers {
-		r.Context = h.TagConn(r.Context, &stats.ConnTagInfo{RemoteAddr: client.Addr, LocalAddr: client.LocalAddr})
+		d.Context = h.TagConn(d.Context, &stats.ConnTagInfo{RemoteAddr: client.Addr, LocalAddr: client.LocalAddr})
 	}
 	for _, h := range handlers {
-		r.Context = h.TagRPC(r.Context, &stats.RPCTagInfo{FullMethodName: r.method.Name})
+		d.Context = h.TagRPC(d.Context, &stats.RPCTagInfo{FullMethodName: d.method.Name})
 	}
 
-	md, _ := metadata.FromIncomingContext(r.Context)
+	md, _ := metadata.FromIncomingContext(d.Context)
 	for _, h := range handlers {
-		h.HandleRPC(r.Context, &stats.InHeader{FullMethod: r.method.Name, Header: md,
+		h.HandleRPC(d.Context, &stats.InHeader{FullMethod: d.method.Name, Header: md,
 			RemoteAddr: client.Addr, LocalAddr: client.LocalAddr})
-		h.HandleRPC(r.Context, &stats.Begin{BeginTime: r.began,
-			IsClientStream: r.method.ClientStreams, IsServerStream: r.method.ServerStreams})
+		h.HandleRPC(d.Context, &stats.Begin{BeginTime: d.began,
+			IsClientStream: d.method.ClientStreams, IsServerStream: d.method.ServerStreams})
 	}
 }
 
 // end reports the result to the stats handlers.
-func (r *forwardedRead) end(err error) {
-	for _, h := range r.stats {
-		h.HandleRPC(r.Context, &stats.End{BeginTime: r.began, EndTime: time.Now(), Error: err})
+func (d *delegatedCall) end(err error) {
+	for _, h := range d.stats {
+		h.HandleRPC(d.Context, &stats.End{BeginTime: d.began, EndTime: time.Now(), Error: err})
 	}
 }
 
 // Value implements context.Context.
-func (r *forwardedRead) Value(key any) any {
-	if key == (forwardedReadKey{}) {
-		return r
+func (d *delegatedCall) Value(key any) any {
+	if key == (delegatedCallKey{}) {
+		return d
 	}
 	if !turn.IsStreamKey(key) {
-		return r.Context.Value(key)
+		return d.Context.Value(key)
 	}
 
 	// The wrapper makes grpc.SetSendCompressor fail. It would otherwise act on the connection
 	// between the replicas, and not on the client's.
-	if r.method.IsStreaming() {
-		return struct{ grpc.ServerTransportStream }{grpc.ServerTransportStreamFromContext(r.Context)}
+	if d.method.IsStreaming() {
+		return struct{ grpc.ServerTransportStream }{grpc.ServerTransportStreamFromContext(d.Context)}
 	}
-	return namedResponse{&r.response, r.method.Name}
+	return namedResponse{&d.response, d.method.Name}
 }
 
 // namedResponse is a grpc.ServerTransportStream.
@@ -192,8 +197,8 @@ type namedResponse struct {
 
 func (r namedResponse) Method() string { return r.method }
 
-// serveForwardedRead serves an admitted attempt of a unary read, or of a write with a Reader.
-func (s *Server) serveForwardedRead(
+// serveDelegated serves an admitted attempt of a delegated unary call.
+func (s *Server) serveDelegated(
 	rpc context.Context, c *call, req any, info *grpc.UnaryServerInfo,
 ) (reply any, err error) {
 	reader, err := decodeReader(c.invocation.Caller[forward.ReaderKey])
@@ -206,53 +211,54 @@ func (s *Server) serveForwardedRead(
 	if !c.isReadOnly() && !bothTakeItForWrite {
 		return nil, errNotReadOnly
 	}
-	r, err := s.beginRead(rpc, c.invocation.Method, reader)
+	d, err := s.beginDelegated(rpc, c.invocation.Method, reader)
 	if err != nil {
 		return nil, err
 	}
 
-	err = s.runRead(r, func() (err error) {
-		reply, err = s.interceptRead(r, c, req, info)
+	err = s.runDelegated(d, func() (err error) {
+		reply, err = s.interceptDelegated(d, c, req, info)
 		return err
 	})
 
 	if err != nil { // a stats handler may have panicked after the handler had replied
 		reply = nil
 	}
-	header, trailer := r.response.take()
+	header, trailer := d.response.take()
 	if err := forwardMetadata(rpc, header, trailer); err != nil {
 		return nil, err
 	}
 	return reply, err
 }
 
-// interceptRead passes a unary read to turn, through the interceptors if it is unverified. They are
-// those of the client port, s.public; onlyInterceptor means that the user has installed none.
-func (s *Server) interceptRead(r *forwardedRead, c *call, req any, info *grpc.UnaryServerInfo) (any, error) {
-	if !r.unverified || s.public.onlyInterceptor.Load() {
-		return r.turn(r, s, c, req)
+// interceptDelegated passes a unary call to turn, through the interceptors if it is unverified.
+// They are those of the client port, s.public; onlyInterceptor means that the user has installed
+// none.
+func (s *Server) interceptDelegated(d *delegatedCall, c *call, req any, info *grpc.UnaryServerInfo) (any, error) {
+	if !d.unverified || s.public.onlyInterceptor.Load() {
+		return d.turn(d, s, c, req)
 	}
 
 	c.setFlag(intercepted)
-	return s.public.unaryChain(r, req, info, func(ctx context.Context, req any) (reply any, err error) {
-		err = protectGoroutine(s.app, r.method, func() (err error) {
-			reply, err = r.turn(ctx, s, c, req)
+	return s.public.unaryChain(d, req, info, func(ctx context.Context, req any) (reply any, err error) {
+		err = protectGoroutine(s.app, d.method, func() (err error) {
+			reply, err = d.turn(ctx, s, c, req)
 			return err
 		})
 		return reply, err
 	})
 }
 
-// turn is the innermost link of a unary read's chain. s serves the peer port. If the
-// read is unverified, the interceptors have run here and not at the entry replica, so only ctx
+// turn is the innermost link of a unary call's chain. s serves the peer port. If the
+// call is unverified, the interceptors have run here and not at the entry replica, so only ctx
 // identifies the caller. Of the entry replica's metadata, the handler then gets only wire.GroupKey,
 // which names the addressed group and grants nothing.
-func (r *forwardedRead) turn(ctx context.Context, s *Server, c *call, req any) (any, error) {
+func (d *delegatedCall) turn(ctx context.Context, s *Server, c *call, req any) (any, error) {
 	i := c.invocation // a copy, because an interceptor may call its handler on several goroutines
 	i.IsIntercepted = c.flags.Load()&intercepted != 0
 
 	// Give the handler its caller's metadata, without the encoded forward.Reader.
-	if r.unverified {
+	if d.unverified {
 		_, caller, err := s.public.config.identify(ctx)
 		if err != nil {
 			return nil, err
@@ -266,7 +272,7 @@ func (r *forwardedRead) turn(ctx context.Context, s *Server, c *call, req any) (
 	if c.isReadOnly() {
 		return c.turnAs(ctx, req, &i)
 	}
-	return r.turnAsWrite(ctx, s, c, req, &i)
+	return d.turnAsWrite(ctx, s, c, req, &i)
 }
 
 // serveForwardedStream serves an RPC of a forwarded streaming call that has been admitted. Only a
@@ -288,11 +294,11 @@ func (s *Server) serveForwardedStream(_ any, admitted grpc.ServerStream) (err er
 	if err != nil {
 		return err
 	}
-	if c.forwarded, err = s.beginRead(rpc, m, reader); err != nil {
+	if c.delegated, err = s.beginDelegated(rpc, m, reader); err != nil {
 		return err
 	}
-	if !c.forwarded.unverified {
-		return s.runRead(c.forwarded, func() error { return serveStream(nil, c) })
+	if !c.delegated.unverified {
+		return s.runDelegated(c.delegated, func() error { return serveStream(nil, c) })
 	}
 
 	// An interceptor may call its handler on another goroutine.
@@ -300,11 +306,11 @@ func (s *Server) serveForwardedStream(_ any, admitted grpc.ServerStream) (err er
 		return s.protect(m, func() error { return serveStream(nil, chain) })
 	}
 	info := &grpc.StreamServerInfo{FullMethod: m.Name, IsClientStream: m.ClientStreams, IsServerStream: m.ServerStreams}
-	return s.runRead(c.forwarded, func() error { return s.public.streamChain(m.Service(), c, info, handler) })
+	return s.runDelegated(c.delegated, func() error { return s.public.streamChain(m.Service(), c, info, handler) })
 }
 
 // interceptsForEntry reports whether this replica runs the interceptors of a stock client's stream.
-func (c *serverStream) interceptsForEntry() bool { return c.forwarded != nil && c.forwarded.unverified }
+func (c *serverStream) interceptsForEntry() bool { return c.delegated != nil && c.delegated.unverified }
 
 // identify returns the metadata for the handler, which includes the caller's principal. ctx is the
 // context after the interceptors.

@@ -28,7 +28,7 @@ func TestForwardedReadIsNeverExecutedAsAWrite(t *testing.T) {
 	s := new(Server)
 
 	ordered := &call{header: wire.Header{SeqNum: 1}}
-	if _, err := s.serveForwardedRead(t.Context(), ordered, nil, nil); !errors.Is(err, errNotReadOnly) {
+	if _, err := s.serveDelegated(t.Context(), ordered, nil, nil); !errors.Is(err, errNotReadOnly) {
 		t.Errorf("the unary call returned %v, want %v", err, errNotReadOnly)
 	}
 
