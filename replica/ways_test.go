@@ -373,7 +373,7 @@ func TestEveryWayAppliesEveryCheck(t *testing.T) {
 
 // Package frontend must use one of these methods to run a handler, to obtain its outputs, or to
 // forward a call.
-var entryMethods = []string{"TakeTurn", "Read", "ServeReadStream", "AwaitReply", "Attach", "Begin"}
+var entryMethods = []string{"PrepareAndOrder", "Read", "ServeReadStream", "AwaitReply", "Attach", "Begin"}
 
 func TestEveryEntryPointHasAWay(t *testing.T) {
 	t.Parallel()

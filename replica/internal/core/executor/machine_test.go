@@ -87,7 +87,7 @@ func run(t *Turn, o orderstate.OrderInfo, i *Invocation, reply *replies.Reply) a
 		panic(err)
 	}
 	t.Begin(o)
-	return t.Invoke(ctx, i, reply)
+	return t.ExecuteEntry(ctx, i, reply)
 }
 
 func (m *Machine) runControl(o orderstate.OrderInfo) { run(m.NewControlTurn(o.Kind), o, nil, nil) }

@@ -309,7 +309,7 @@ func (c *serverStream) deliver(ctx context.Context, r *member.Request, in *strea
 	if err := c.authorize(&in.input); err != nil {
 		return err
 	}
-	t, err := r.TakeTurn(ctx, 0, executor.FromAnyone, nil)
+	t, err := r.PrepareAndOrder(ctx, 0, executor.FromAnyone, nil)
 	if err != nil {
 		return err
 	}

@@ -61,10 +61,11 @@
 //
 // # A call
 //
-// [State.Admit] tells a new request from a repeated one, and [Request.TakeTurn] locks its keys and
-// orders it (client_request.go). The entry travels to the backups (primary_backups.go), which log
-// and execute it (backup_upstream.go, backup_replay.go). [Request.Reply] holds the reply until the
-// call's level allows it to be sent (client_reply.go).
+// [State.Admit] tells a new request from a repeated one, and [Request.PrepareAndOrder] locks its
+// keys, runs its handler if that is ordinary, and orders it (client_request.go). The entry travels
+// to the backups (primary_backups.go), which log and execute it (backup_upstream.go,
+// backup_replay.go). [Request.Reply] holds the reply until the call's level allows it to be sent
+// (client_reply.go).
 //
 // Request.classify decides whether the primary may order a new request now.
 // [Primary.AwaitWritable] decides that for a duty.

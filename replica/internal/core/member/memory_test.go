@@ -184,7 +184,7 @@ func TestRequestMemoryIsCountedOnce(t *testing.T) {
 	}
 	wantUsage("admitted:", size, empty)
 	r.Message = m.Message(r.MessageID, 0, "/a.B/C", make([]byte, size))
-	entry, err := r.TakeTurn(t.Context(), 0, executor.FromAnyone, nil)
+	entry, err := r.PrepareAndOrder(t.Context(), 0, executor.FromAnyone, nil)
 	if err != nil {
 		t.Fatal(err)
 	}
