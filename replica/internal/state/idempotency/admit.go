@@ -83,7 +83,7 @@ func (t *Table) usagesOf(principal uint64, limits Limits) [2]admission.Usage {
 // keptSize returns the part of Size that no expiry can free. The imported rows of tasks belong to
 // no principal's share, but must count, or each move would make room for another table of them.
 func (t *Table) keptSize() int {
-	if t.minAge == format.MaxRecordRetention {
+	if t.isForTasks {
 		return max(t.youngSize(), t.Size())
 	}
 	return t.youngSize()
