@@ -44,7 +44,6 @@ func startReplica(store *memory.Store, name string, opts ...replica.Option) *rep
 // New validates a configuration without contacting etcd.
 func ExampleNew() {
 	ctx := context.Background()
-	start := time.Now()
 	r, err := replica.New(ctx, "etcd://127.0.0.1:2379/echo", replica.Stateless(),
 		replica.WithName("a"),
 
@@ -69,7 +68,6 @@ func ExampleNew() {
 		replica.WithSpoolDir(os.TempDir()),
 		replica.WithoutMultiplexing(), // a proxy enforces a quota on calls
 		replica.WithUnreplicated("example.Debug"),
-		replica.WithClock(func() time.Duration { return time.Since(start) }), // for tests only
 	)
 	if err != nil {
 		log.Fatal(err)

@@ -186,6 +186,8 @@ func WithLogger(log *slog.Logger) Option {
 // WithClock sets the clock that checks whether a reply arrived within the primary's lease. elapsed
 // must be monotonic, safe for concurrent use, and keep running during system suspend. The default
 // is CLOCK_BOOTTIME on Linux and time.Now elsewhere. Under testing/synctest, base it on time.Now.
+//
+// Unstable: this serves Understudy's own packages and tests, and may change in any release.
 func WithClock(elapsed func() time.Duration) Option {
 	return func(c *config) {
 		if c.check("WithClock", elapsed != nil, nilArgument) {

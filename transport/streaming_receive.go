@@ -175,7 +175,7 @@ func isOmitted(err error) bool {
 // decode applies the receive limit to a message, and unmarshals it into v.
 func (s *streamingCall) decode(message []byte, v any) error {
 	size := wire.ReceivedSize(message, s.recvCompressor, s.limits.receive)
-	if size > s.limits.receive { // the primary of an earlier build does not omit such a message
+	if size > s.limits.receive { // a primary may ignore the limit that the attempt has declared
 		return s.statusOversized(size)
 	}
 	m := messageOf(v)
