@@ -11,6 +11,8 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy/internal/backoff"
 )
 
 const (
@@ -117,10 +119,10 @@ func (a *authenticator) logIn(ctx context.Context, l *login, doublings int) {
 		return
 	case isRejected(cause):
 		l.err = err
-		l.retryAt = time.Now().Add(jitter(loginBackoff << doublings))
+		l.retryAt = time.Now().Add(backoff.Jitter(loginBackoff << doublings))
 	default:
 		l.err = err
-		l.retryAt = time.Now().Add(jitter(hedgeDelay << doublings))
+		l.retryAt = time.Now().Add(backoff.Jitter(hedgeDelay << doublings))
 	}
 	a.failures++
 	if l.err == nil {

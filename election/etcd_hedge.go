@@ -11,6 +11,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"github.com/understudy-rpc/understudy/internal/backoff"
 )
 
 // An etcd client spreads requests round-robin, so a hung member stalls a share of them for at least
@@ -113,7 +115,7 @@ func hedge[T any](
 	}
 
 	startAttempt()
-	timer := time.NewTimer(jitter(delay))
+	timer := time.NewTimer(backoff.Jitter(delay))
 	defer timer.Stop()
 	for {
 		var done <-chan struct{} // nil while attempts are in flight: they fail on their own when ctx is done
@@ -152,7 +154,7 @@ func hedge[T any](
 
 			// A skipped hedge adds no load, so a backoff would only prolong the stall.
 			if !mayHedge() {
-				timer.Reset(jitter(delay))
+				timer.Reset(backoff.Jitter(delay))
 				continue
 			}
 
@@ -161,7 +163,7 @@ func hedge[T any](
 			startAttempt()
 			startAttempt()
 			delay = max(delay, min(2*delay, time.Second))
-			timer.Reset(jitter(delay))
+			timer.Reset(backoff.Jitter(delay))
 		}
 	}
 }

@@ -189,7 +189,7 @@ func (r *registration) run(ctx context.Context, l *lease) {
 
 // reregister retries registration under a new lease. It returns nil if the registration has ended.
 func (r *registration) reregister(ctx context.Context) *lease {
-	for delay := (retryBackoff{}); ; delay.wait(ctx) {
+	for delays := retryDelays(); ; awaitRetry(ctx, delays) {
 		attempt, cancel := context.WithTimeout(ctx, 2*r.e.ttl) // for three requests in sequence
 		l, err := r.e.publish(attempt, r.replica, Member{})
 		cancel()

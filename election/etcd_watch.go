@@ -42,18 +42,18 @@ func (w *watcher) run(ctx context.Context) {
 		<-ctx.Done()
 		return
 	}
-	for delay := (retryBackoff{}); ctx.Err() == nil; {
+	for delays := retryDelays(); ctx.Err() == nil; {
 		all, revision, err := w.list(ctx)
 		if err == nil {
 			w.send(all, revision)
 			if err = skipLearners(func() error { return w.follow(ctx, all, &revision) }); err == nil {
-				delay.reset()
+				delays.Reset()
 			}
 		}
 		if err != nil && ctx.Err() == nil {
 			w.e.log.During(logs.Outage).Warn("etcd watch failed; retrying", "err", err)
 			w.deliver(Contents{Err: err})
-			delay.wait(ctx)
+			awaitRetry(ctx, delays)
 		}
 	}
 }

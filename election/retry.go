@@ -2,29 +2,22 @@ package election
 
 import (
 	"context"
-	"math/rand/v2"
 	"time"
+
+	"github.com/understudy-rpc/understudy/internal/backoff"
 )
 
-// retryBackoff is an exponential backoff from 50 ms to 1 s, with jitter.
-type retryBackoff struct {
-	last time.Duration
+// retryDelays returns the delays between the attempts of a request to the store.
+func retryDelays() *backoff.Exponential {
+	return &backoff.Exponential{Base: 50 * time.Millisecond, Max: time.Second}
 }
 
-func (r *retryBackoff) reset() { r.last = 0 }
-
-// wait waits for the next attempt, or until ctx ends.
-func (r *retryBackoff) wait(ctx context.Context) {
-	r.last = min(max(2*r.last, 50*time.Millisecond), time.Second)
-	timer := time.NewTimer(jitter(r.last))
+// awaitRetry waits for the next of the delays, or until ctx ends.
+func awaitRetry(ctx context.Context, delays *backoff.Exponential) {
+	timer := time.NewTimer(delays.Next())
 	defer timer.Stop()
 	select {
 	case <-timer.C:
 	case <-ctx.Done():
 	}
-}
-
-// jitter returns d ± 20%, to keep clients from retrying in lockstep.
-func jitter(d time.Duration) time.Duration {
-	return time.Duration(float64(d) * (0.8 + 0.4*rand.Float64()))
 }

@@ -12,7 +12,7 @@ import (
 	"time"
 
 	"github.com/understudy-rpc/understudy/election"
-	"github.com/understudy-rpc/understudy/internal/client"
+	"github.com/understudy-rpc/understudy/internal/backoff"
 	"github.com/understudy-rpc/understudy/internal/dial"
 	"github.com/understudy-rpc/understudy/internal/timeouts"
 	"github.com/understudy-rpc/understudy/internal/traffic"
@@ -40,7 +40,7 @@ var errSuperseded = errors.New("the watch is moving to another connection")
 type recordWatch struct {
 	*seedStore
 	out     chan<- election.State
-	backoff client.Backoff
+	backoff backoff.Exponential
 
 	lastReplica     route.Address // the last that was asked
 	hasLastAnswered bool          // lastReplica has supplied a record
@@ -60,7 +60,7 @@ func newRecordWatch(s *seedStore, out chan<- election.State) *recordWatch {
 	return &recordWatch{
 		seedStore: s,
 		out:       out,
-		backoff:   client.Backoff{Base: 10 * time.Millisecond, Max: time.Second},
+		backoff:   backoff.Exponential{Base: 10 * time.Millisecond, Max: time.Second},
 		waitBegan: time.Now(),
 		currentAt: time.Now(),
 		nextSeed:  rand.IntN(len(s.c.cfg.seeds)), // spreads a fleet over the seeds

@@ -15,7 +15,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/understudy-rpc/understudy/election"
-	"github.com/understudy-rpc/understudy/internal/client"
+	"github.com/understudy-rpc/understudy/internal/backoff"
 	"github.com/understudy-rpc/understudy/internal/slot"
 	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
@@ -100,7 +100,7 @@ func Groups(ctx context.Context, conn *grpc.ClientConn) ([]string, error) {
 	}
 
 	// While slots move, the groups disagree with the map, and a scan would miss or repeat some.
-	backoff := client.Backoff{Base: minMovedBackoff, Max: maxMovedBackoff}
+	delays := backoff.Exponential{Base: minMovedBackoff, Max: maxMovedBackoff}
 	for {
 		t := c.currentTable()
 		groups, err := t.confirm(ctx)
@@ -108,7 +108,7 @@ func Groups(ctx context.Context, conn *grpc.ClientConn) ([]string, error) {
 			return groups, err
 		}
 		select {
-		case <-time.After(backoff.Next()):
+		case <-time.After(delays.Next()):
 		case <-t.replaced:
 		case <-ctx.Done():
 			return nil, err

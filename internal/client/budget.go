@@ -3,6 +3,8 @@ package client
 import (
 	"context"
 	"time"
+
+	"github.com/understudy-rpc/understudy/internal/backoff"
 )
 
 // A Client can retry maxRetryBurst rejected calls at once, and one more for every retryCost calls
@@ -45,8 +47,8 @@ func (c *call) awaitPushback(ctx context.Context) bool {
 	}
 
 	// Jitter keeps the calls that were rejected together from returning together.
-	backoff := Backoff{Base: c.pushback, Max: c.pushback, seed: jitterSeed(c.session.nonce, c.id())}
-	delay := backoff.Next() * 5 / 4 // the jitter is ±20%, so this is at least the pushback
+	delays := backoff.Exponential{Base: c.pushback, Max: c.pushback, Seed: jitterSeed(c.session.nonce, c.id())}
+	delay := delays.Next() * 5 / 4 // the jitter is ±20%, so this is at least the pushback
 	if deadline, ok := ctx.Deadline(); ok && time.Until(deadline) < 3*delay {
 		return false // too little time would remain for the retry's wait at the primary
 	}
