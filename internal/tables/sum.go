@@ -133,14 +133,8 @@ func without(all, some *slot.Set) (rest slot.Set) {
 // the given slots, or of all if they are nil. A nil v is the current view.
 func (s *DB) ownedTotal(v *view, group rowID, owned *slot.Share) []byte {
 	// A move changes the total and its parts concurrently, so read all of them under one lock.
-	if v == nil {
-		s.viewMu.Lock()
-		defer s.viewMu.Unlock()
-		s.lookups++
-		v = s.live
-	} else if v.pin != nil {
-		v = v.pin.view.Load()
-	}
+	v, isLocked := s.beginLookup(v)
+	defer s.endLookup(isLocked)
 
 	t := decodeTotal(v.entries.Get(group))
 	if owned != nil && v.summed != nil {
