@@ -40,8 +40,10 @@ func (m *Machine) hasTooManyOutcomes() bool {
 	return waiting > 0 && waiting > int64(m.log.EffectQuota()) // the quota needs the member's mutex
 }
 
-// awaitLogSpace waits until the log has space for a large message. Such messages pass one at a
-// time, or all would rely on the same free space.
+// awaitLogSpace waits until the log has space for the outcome of a handler that has returned, if
+// its writes and its reply are large. Such outcomes pass one at a time, or all would rely on the
+// same free space. The run therefore keeps the semaphore, in r.logSpace, until it is ordered or
+// discarded.
 func (r *ordinaryRun) awaitLogSpace(rpc context.Context) error {
 	t := r.t
 	if r.addedBytes() <= maxSmallResult {
@@ -50,16 +52,20 @@ func (r *ordinaryRun) awaitLogSpace(rpc context.Context) error {
 
 	// The run holds its writes and its reply twice: in the message, and for its own turn.
 	size := int64(len(r.message) + r.addedBytes())
-	ahead := t.m.runs.outcomeBytes.Add(size) - size
+	bytesAhead := t.m.runs.outcomeBytes.Add(size) - size
 	defer t.m.runs.outcomeBytes.Add(-size)
 
-	// Any number of handlers that block can pass awaitOutcomes before the first has an outcome, so
-	// waiting is not enough. But the next timer or one-way call would overtake one that is refused.
+	// awaitOutcomes delays only the handlers that have not started. For example, a thousand may be
+	// waiting for another service, and then return 1 MiB each. So discard an outcome if those ahead
+	// of it already exceed the memory limit.
+	//
+	// That applies only to a call that overload may reject (Sheddable). It never applies to a timer
+	// or a one-way call (ordersEveryFailure), because the next one would overtake it.
 	mayRefuse := t.arrival.Sheddable && !t.ordersEveryFailure()
-	if mayRefuse && ahead > int64(t.m.Ledger.Memory.Limit()) {
+	if mayRefuse && bytesAhead > int64(t.m.Ledger.Memory.Limit()) {
 		return admission.Reject(admission.Share, admission.SharePushback,
 			"the outcomes that wait for the backups have %d bytes; the writes of %s were discarded; retry later",
-			ahead, t.method.Name)
+			bytesAhead, t.method.Name)
 	}
 
 	t.stop() // another handler can use the processor meanwhile
