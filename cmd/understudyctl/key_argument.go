@@ -13,7 +13,7 @@ const keyHelp = `
 Type a key's names and integers with slashes between them, as in 'BTC/USD / #7' or BTC/USD/7. The
 form in the status and the log, and the stored form in JSON, work too. If the text can mean several
 keys that have rows, the command fails and prints an argument for each. 'path:"STORED KEY"' always
-has one meaning.`
+has one meaning. Put -- before a key that starts with a dash.`
 
 // keyWord returns a stored key as one word of a shell, for a column of a table. Without the quotes,
 // a script that splits the line at spaces would pass only the first name, and select all its rows.

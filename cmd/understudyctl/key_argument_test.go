@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"encoding/base64"
 	"encoding/json"
@@ -282,6 +283,44 @@ func TestDeadLettersChangesNoRowsOfAGuessedKey(t *testing.T) {
 	want(exitOK, ` '"#42"' `, "discard", `"#42"`)
 	want(exitOK, `^no pending tasks`, "discard", "#42")
 	want(exitOK, ` '"a "' `, "list", `"a "`)
+}
+
+func TestDeadLettersRefusesAnEmptyKey(t *testing.T) {
+	t.Parallel()
+	s := startKeyShop(t)
+	s.want(exitOK, ``, "call", "shop", "Notify", `{"name": "a"}`)
+
+	s.want(exitUsage, `--key is empty`, "dead-letters", "discard", "shop", "--pending", "--table=notify", "--key=")
+	s.want(exitOK, `  a  `, "dead-letters", "list", "shop", "--pending")
+}
+
+func TestCommandTakesNoOfferedKeyForAFlag(t *testing.T) {
+	t.Parallel()
+	s := startKeyShop(t)
+	for _, name := range []string{"--limit=0", "-h", "-42"} {
+		s.want(exitOK, ``, "call", "shop", "Notify", `{"name": "`+name+`"}`)
+	}
+
+	tasks := tables.TimerTable("notify")
+	for _, r := range browseAll(t, s.group, tasks, "") {
+		for _, text := range []string{keytext.Show(r.Key), cmp.Or(r.KeyText, r.Key)} {
+			_, out, _ := ctl(s.withFlags("get", "shop", tasks, text)...)
+			s.wantRow(r.Key, out)
+		}
+	}
+}
+
+func TestShortenedKeyDoesNotPassForAnother(t *testing.T) {
+	t.Parallel()
+	name := strings.Repeat("n", 75)
+	for key, want := range map[string]string{
+		tables.Key(name, 1):    `key "` + name + ` / #1"`,
+		tables.Key(name, 1234): `a key that starts with "` + name + ` / #1"`,
+	} {
+		if got := describeKey(key); got != want {
+			t.Errorf("got %s, want %s", got, want)
+		}
+	}
 }
 
 func TestExactKeyNamesTheOtherMeaning(t *testing.T) {

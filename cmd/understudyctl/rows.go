@@ -231,7 +231,7 @@ func decodeRow(d *schema.Decoder, table string, stored *pb.InspectResponse_Row) 
 		r.Key = ""
 		r.KeyBase64 = r.key
 	}
-	if keytext.Parse(r.Key) != string(r.key) {
+	if r.KeyBase64 != nil || !keytext.IsArgument(r.Key) {
 		r.KeyText = keytext.Exact(string(r.key))
 	}
 	var err error

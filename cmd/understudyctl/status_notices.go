@@ -271,7 +271,13 @@ func describeKey(key string) string {
 	if key == "" {
 		return "all keys"
 	}
-	return "key " + quoteForShell(fmt.Sprintf("%.80s", keytext.Show(key)))
+
+	// A shortened key may be that of another row, as when #1234 becomes #1.
+	shown := keytext.Show(key)
+	if start := fmt.Sprintf("%.80s", shown); start != shown {
+		return "a key that starts with " + quoteForShell(start)
+	}
+	return "key " + quoteForShell(shown)
 }
 
 func searchLogAdvice(st *replica.Status) string {

@@ -102,15 +102,16 @@ func Unambiguous(key string) string { return pathPrefix + strconv.Quote(key) }
 func join(parts []Part) string {
 	first := parts[0]
 	if first.Kind == Path {
-		if isLegible(first.Text) && Parse(first.Text) == first.Text {
+		if isLegible(first.Text) && IsArgument(first.Text) {
 			return first.Text
 		}
 		return Unambiguous(first.Text)
 	}
 
 	var texts []string
-	for _, p := range parts {
-		if p.Kind == Name && needsQuotes(p.Text) {
+	for i, p := range parts {
+		startsLikeFlag := i == 0 && looksLikeFlag(p.Text)
+		if p.Kind == Name && (needsQuotes(p.Text) || startsLikeFlag) {
 			p.Text = strconv.Quote(p.Text)
 		}
 		texts = append(texts, p.Text)
@@ -124,6 +125,13 @@ func join(parts []Part) string {
 	}
 	return shown
 }
+
+// IsArgument reports whether a command that receives a stored key as it is takes it for that key.
+func IsArgument(key string) bool { return !looksLikeFlag(key) && Parse(key) == key }
+
+// looksLikeFlag reports whether a command would take text for a flag. The quotes of a shell do not
+// prevent that, so a user with the name --limit=0 could make an operator's scan print all rows.
+func looksLikeFlag(text string) bool { return strings.HasPrefix(text, "-") }
 
 // AsEvent returns the key of the event that Show shows like key, if key ends with an integer.
 func AsEvent(key string) (topicKey, eventKey string, ok bool) {

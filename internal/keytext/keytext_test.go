@@ -22,6 +22,8 @@ func TestKeyIsShownAsItsNames(t *testing.T) {
 		understudy.Key(uint64(math.MaxUint64)):     `#18446744073709551615`,
 		understudy.Key(" a", "a / b", `"a"`, "\n"): `" a" / "a / b" / "\"a\"" / "\n"`,
 		understudy.Key("\xff"):                     `"\xff"`,
+		understudy.Key("--all", "a-"):              `"--all" / a-`,
+		"-a//b":                                    `path:"-a//b"`,
 		"St.Étienne/a":                             `St.Étienne/a`,
 		"a//\t":                                    `path:"a//\t"`,
 	} {
