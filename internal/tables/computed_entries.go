@@ -41,9 +41,9 @@ func (x *index) scannedKind() entryKind {
 }
 
 // resultID returns the ID of a row's resultEntry.
-func (x *index) resultID(key string) rowID {
+func (x *index) resultID(s slot.ID, key string) rowID {
 	b := x.appendNumber(make([]byte, 0, 128), resultEntry)
-	b = binary.BigEndian.AppendUint16(b, uint16(slot.Of(key)))
+	b = binary.BigEndian.AppendUint16(b, uint16(s))
 	return rowID(append(b, key...))
 }
 
@@ -68,7 +68,7 @@ func (c *Catalog) computedEntriesOf(row rowID, views ...*view) (ids []rowID) {
 	table, key := row.split()
 	for _, x := range c.computed[table] {
 		for _, v := range views {
-			if stored := v.entries.Get(x.resultID(key)); stored != nil {
+			if stored := v.entries.Get(x.resultID(row.slot(), key)); stored != nil {
 				ids = append(ids, x.entryID(key, stored))
 			}
 		}
@@ -109,7 +109,7 @@ type entryStore interface {
 func (c *Catalog) updateComputed(entries entryStore, r record, old []byte, results rowResults) (growth int) {
 	table, key := r.id.split()
 	for i, x := range c.computed[table] {
-		u := indexUpdate{index: x, entries: entries, key: key, oldRow: old, newRow: r.value}
+		u := indexUpdate{index: x, entries: entries, slot: r.id.slot(), key: key, oldRow: old, newRow: r.value}
 		if r.value == nil {
 			u.replaceResult(nil)
 		} else {
@@ -133,6 +133,7 @@ func (c *Catalog) hasComputed(id rowID) bool {
 type indexUpdate struct {
 	index          *index
 	entries        entryStore
+	slot           slot.ID
 	key            string
 	oldRow, newRow []byte
 	growth         int // of the footprint, so far
@@ -140,7 +141,7 @@ type indexUpdate struct {
 
 // replaceResult undoes the row's stored result, and applies the new one.
 func (u *indexUpdate) replaceResult(is result) {
-	id := u.index.resultID(u.key)
+	id := u.index.resultID(u.slot, u.key)
 	was := result(u.entries.get(id))
 	if bytes.Equal(was, is) {
 		// The entries stay as they are, but the watches of a scan must see the row's new value.
@@ -190,7 +191,7 @@ func (u *indexUpdate) join(id rowID, is result) {
 }
 
 // totalOf returns what the row adds to the total of its group.
-func (u *indexUpdate) totalOf(r result) total { return newTotal(slot.Of(u.key), r.amount()) }
+func (u *indexUpdate) totalOf(r result) total { return newTotal(u.slot, r.amount()) }
 
 // addToTotal changes a group's total and, at depth 0, the part that the row's slot has in it.
 func (u *indexUpdate) addToTotal(group rowID, change total) {
@@ -201,7 +202,7 @@ func (u *indexUpdate) addToTotal(group rowID, change total) {
 
 	add(group)
 	if u.index.Depth == 0 {
-		add(slotTotalID(group, slot.Of(u.key)))
+		add(slotTotalID(group, u.slot))
 	}
 }
 
