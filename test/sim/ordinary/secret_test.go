@@ -18,8 +18,8 @@ import (
 	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/journal/archive"
 	"github.com/understudy-rpc/understudy/journal/archive/mirror"
-	"github.com/understudy-rpc/understudy/journal/disk"
 	"github.com/understudy-rpc/understudy/replica"
+	"github.com/understudy-rpc/understudy/test/harness/archived"
 	"github.com/understudy-rpc/understudy/understudytest"
 )
 
@@ -54,28 +54,6 @@ func (g *group) readAll(dir string) string {
 	return all.String()
 }
 
-// archivedJournals gives each replica a journal below dir, with an archive in store.
-func archivedJournals(t *testing.T, dir string, store archive.Store) understudytest.Option {
-	var opened []journal.Journal
-	t.Cleanup(func() {
-		for _, j := range opened {
-			_ = j.Close() // the test has read the files
-		}
-	})
-	return understudytest.EachReplica(func(host string) []replica.Option {
-		d, err := disk.Open(filepath.Join(dir, host), disk.Sync)
-		if err != nil {
-			t.Fatal(err)
-		}
-		j, err := archive.Wrap(d, store)
-		if err != nil {
-			t.Fatal(err)
-		}
-		opened = append(opened, j)
-		return []replica.Option{replica.WithJournal(j)}
-	})
-}
-
 func TestMaskedTextIsNeitherSentNorStored(t *testing.T) {
 	failures := []error{
 		errBug, errBusy, errNoFunds,
@@ -96,7 +74,7 @@ func TestMaskedTextIsNeitherSentNorStored(t *testing.T) {
 		}
 		b := build{remind: fail(errBug), declared: []understudy.Declaration{payout.Handle(run, done)}}
 		g := b.start(t, w.option(translate), understudytest.Journals(journal.InMemory),
-			archivedJournals(t, journals, store))
+			archived.Journals(t, journals, store))
 		g.conn = w.dial(g)
 
 		ctx, stopMirror := context.WithCancel(t.Context())

@@ -294,14 +294,7 @@ func (r *run) deployNewRelease() {
 		for i := range r.plan.Replicas {
 			for until := r.elapsed() + recoveryTimeout; !r.service(g, i).hasAdditions; {
 				g.cluster.AwaitInSync(r.plan.Replicas)
-				restart := g.nemesis.crash(i, "stop")
-				time.Sleep(100 * time.Millisecond)
-				if restart != nil {
-					restart()
-					r.alive = r.elapsed()
-				} else if r.elapsed() > until {
-					r.t.Fatalf("liveness: the old release of %s cannot be stopped", g.replicaHost(i))
-				}
+				r.restartOldRelease(g, i, "stop", until)
 			}
 		}
 	}

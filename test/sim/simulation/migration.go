@@ -154,15 +154,21 @@ func (r *run) endOldReleases() {
 				r.coverage.add(oldReleaseRefused, 1)
 				end = "crash"
 			}
-			restart := g.nemesis.crash(0, end)
-			time.Sleep(100 * time.Millisecond)
-			if restart != nil {
-				restart()
-				r.alive = r.elapsed()
-			} else if r.elapsed() > until {
-				r.t.Fatalf("liveness: the old release of %s cannot be stopped", g.cluster.Group())
-			}
+			r.restartOldRelease(g, 0, end, until)
 		}
+	}
+}
+
+// restartOldRelease tries once to end replica i of g in the given way, and to start it again. The
+// nemesis may refuse, which fails the run once the time until has passed.
+func (r *run) restartOldRelease(g *run, i int, end string, until time.Duration) {
+	restart := g.nemesis.crash(i, end)
+	time.Sleep(100 * time.Millisecond)
+	if restart != nil {
+		restart()
+		r.alive = r.elapsed()
+	} else if r.elapsed() > until {
+		r.t.Fatalf("liveness: the old release of %s cannot be stopped", g.replicaHost(i))
 	}
 }
 

@@ -25,8 +25,8 @@ import (
 	"github.com/understudy-rpc/understudy/journal"
 	"github.com/understudy-rpc/understudy/journal/archive"
 	"github.com/understudy-rpc/understudy/journal/archive/mirror"
-	"github.com/understudy-rpc/understudy/journal/disk"
 	"github.com/understudy-rpc/understudy/replica"
+	"github.com/understudy-rpc/understudy/test/harness/archived"
 	"github.com/understudy-rpc/understudy/understudytest"
 	"github.com/understudy-rpc/understudy/understudytest/simnet"
 )
@@ -117,26 +117,8 @@ func readAll(t *testing.T, dir string) string {
 func startArchived(
 	t *testing.T, dir string, store archive.Store, declared []understudy.Declaration, opts ...understudytest.Option,
 ) *group {
-	var opened []journal.Journal
-	t.Cleanup(func() {
-		for _, j := range opened {
-			_ = j.Close() // the test has read the files
-		}
-	})
-	open := func(host string) []replica.Option {
-		d, err := disk.Open(filepath.Join(dir, host), disk.Sync)
-		if err != nil {
-			t.Fatal(err)
-		}
-		j, err := archive.Wrap(d, store)
-		if err != nil {
-			t.Fatal(err)
-		}
-		opened = append(opened, j)
-		return []replica.Option{replica.WithJournal(j)}
-	}
 	return start(t, declared,
-		append(opts, understudytest.Journals(journal.InMemory), understudytest.EachReplica(open))...)
+		append(opts, understudytest.Journals(journal.InMemory), archived.Journals(t, dir, store))...)
 }
 
 func TestTokenInAFailedURLIsNeitherStoredNorShown(t *testing.T) {
