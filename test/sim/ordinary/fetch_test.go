@@ -154,9 +154,7 @@ func TestOverlappingAttemptsOfAnIdempotencyKeyCommitOnce(t *testing.T) {
 
 // sameRequest is like request for the key "ann", but returns equal requests throughout a test.
 func sameRequest(t *testing.T, h handler) *text {
-	id := strings.ReplaceAll(t.Name(), "/", ".")
-	handlers.LoadOrStore(id, h)
-	return &text{Value: "ann/" + id}
+	return handlers.NamedRequest("ann", strings.ReplaceAll(t.Name(), "/", "."), h)
 }
 
 func TestRunIsDiscardedIfItCannotGetItsKeysBack(t *testing.T) {

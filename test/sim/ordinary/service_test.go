@@ -2,12 +2,8 @@ package ordinary
 
 import (
 	"context"
-	"fmt"
 	"log/slog"
 	"os"
-	"path"
-	"sync"
-	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -46,8 +42,7 @@ func put(ctx context.Context, key understudy.Path, value string) {
 	rows.Put(ctx, key, wrapperspb.String(value))
 }
 
-// A handler is the body of one call. Its result is the reply.
-type handler = func(ctx context.Context) (string, error)
+type handler = testservice.Closure
 
 // appendTo returns a handler that extends a row, so that a second commit is visible.
 func appendTo(key understudy.Path, suffix string) handler {
@@ -73,18 +68,11 @@ var serviceDesc = testservice.Describe("ordinary.Service",
 	testservice.Unary("Post", (*service).servePost).OneWay().Key(keyOption),
 	testservice.Unary("Keyless", (*service).serve))
 
-// The handlers that the tests have supplied, by number.
-var (
-	handlers    sync.Map
-	lastHandler atomic.Int64
-)
+// The handlers that the tests have supplied.
+var handlers testservice.Closures
 
 // request returns the request for a call that runs h with the given key.
-func request(key string, h handler) *text {
-	id := fmt.Sprint(lastHandler.Add(1))
-	handlers.Store(id, h)
-	return wrapperspb.String(key + "/" + id)
-}
+func request(key string, h handler) *text { return handlers.Request(key, h) }
 
 // A service is the instance of one process.
 type service struct {
@@ -99,9 +87,7 @@ type serviceKey struct{}
 func running(ctx context.Context) *service { return ctx.Value(serviceKey{}).(*service) }
 
 func (s *service) serve(ctx context.Context, req *text) (*text, error) {
-	h, _ := handlers.Load(path.Base(req.GetValue()))
-	reply, err := h.(handler)(context.WithValue(ctx, serviceKey{}, s))
-	return wrapperspb.String(reply), err
+	return handlers.Serve(context.WithValue(ctx, serviceKey{}, s), req)
 }
 
 func (s *service) servePost(ctx context.Context, req *text) (*emptypb.Empty, error) {
