@@ -80,8 +80,10 @@ func Remember(record, release *pb.Schema) *pb.Schema {
 	return next
 }
 
-// Carry returns release with the tables that it must keep in record as the primary. record must
-// mark the tables that have rows.
+// Carry returns release, extended by the tables of record that it does not declare, which it marks
+// as carried. For example, release 2 has added the table "audits", and release 1 becomes the
+// primary again. The record must still list "audits", because the group still stores its rows.
+// record must come from MarkRows.
 //
 // It keeps all the tables that it lacks or none, because a task or a topic consists of several, of
 // which some may be empty.
@@ -93,7 +95,8 @@ func Carry(record, release *pb.Schema) *pb.Schema {
 		return release
 	}
 
-	// The files of release replace those of the record, and may lack the types of these tables.
+	// The protobuf descriptors (Files) of release replace those of the record, and may lack the row
+	// types of these tables. So each carried table gets a copy of its own.
 	types := rowTypes(record)
 	for i, t := range lacked {
 		lacked[i] = copyTable(t)

@@ -30,15 +30,19 @@ func (m *Machine) declarations() *pb.Schema {
 	return schema.WithoutKeyedRequests(m.app.Release())
 }
 
-// PrimarySchema returns what this release must merge into the schema record to become the primary.
+// PrimarySchema returns what this release must merge into the schema record to become the primary:
+// its own declarations, the tables that it carries, and the release that it replaces.
 func (m *Machine) PrimarySchema() *pb.Schema {
-	// A shard keeps even the empty tables, because a move may bring their rows.
+	// Only tables with rows need to be carried. A shard keeps even the empty ones, because a move
+	// may bring their rows.
 	isShard := m.app.owned() != nil
 	record := schema.MarkRows(m.app.record.Load(), func(table string) bool {
 		return isShard || m.rows.HasRows(table)
 	})
 
 	release := schema.Carry(record, m.declarations())
+
+	// Record the release that this one replaces, so that the group can be rolled back to it.
 	if m.RemembersReleases() {
 		release = schema.Remember(record, release)
 	}
