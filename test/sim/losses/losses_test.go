@@ -132,6 +132,7 @@ var ways = []way{
 	{name: "promote during a restore", lose: (*deployment).promoteDuringRestore},
 	{name: "accept a replay", lose: (*deployment).acceptReplay},
 	{name: "skip a call", lose: (*deployment).skipCall},
+	{name: "skip a call without a checksum", lose: (*deployment).skipUnverifiedCall},
 	{name: "upgrade with paused clients", backupVersion: renamesAll, isExact: true,
 		lose: (*deployment).upgradeWithPausedClients},
 	{name: "without two, by default", isExact: true, lose: (*deployment).forceWithoutTwo},

@@ -158,6 +158,31 @@ func (d *deployment) skipCall() {
 	time.Sleep(time.Second)
 	d.crash(0, 1, 2)
 
+	crashed := d.skipNextSeries()
+	quarantined := d.superviseUntil(crashed, func(s replica.Status) bool { return s.Quarantine != "" })
+	d.must(d.promote(quarantined, true))
+	d.shop.AwaitInSync(len(d.disks))
+}
+
+// skipUnverifiedCall is like skipCall, but the power fails before any journal has the checksum of
+// that call. The replay then finds no mismatch, and the group serves without a promotion.
+func (d *deployment) skipUnverifiedCall() {
+	d.runWork()
+	time.Sleep(time.Second)
+	go func() { _ = call(d.t.Context(), d.client, "Linger", "slow call") }() // its client is killed
+	time.Sleep(5 * time.Millisecond)
+	go func() { _ = call(d.t.Context(), d.client, "NextSeries", checkout) }()
+	time.Sleep(5 * time.Millisecond)
+	d.checkOut()
+	d.crash(0, 1, 2)
+
+	d.superviseUntil(d.skipNextSeries(), func(s replica.Status) bool { return s.Role == replica.RolePrimary })
+	d.shop.AwaitInSync(len(d.disks))
+}
+
+// skipNextSeries restarts the replicas into a crash loop, and skips the call that causes it. It
+// returns the channel that receives each replica that crashes.
+func (d *deployment) skipNextSeries() <-chan int {
 	crashed := make(chan int, len(d.disks))
 	d.mu.Lock()
 	d.crashProcess = func(name string) {
@@ -173,10 +198,7 @@ func (d *deployment) skipCall() {
 	poisoned := d.superviseUntil(crashed, func(s replica.Status) bool { return s.Poison.ID != "" })
 	entry := d.shop.Replica(poisoned).Status().Poison.ID
 	d.must(d.shop.Store().Client(d.shop.Group()).Skip(d.t.Context(), entry, true))
-
-	quarantined := d.superviseUntil(crashed, func(s replica.Status) bool { return s.Quarantine != "" })
-	d.must(d.promote(quarantined, true))
-	d.shop.AwaitInSync(len(d.disks))
+	return crashed
 }
 
 // superviseUntil restarts the replicas that crash, and returns the first whose status matches.
@@ -219,4 +241,29 @@ func TestPromotionHoldsBackNoOlderWork(t *testing.T) {
 			d.check(k)
 		}
 	})
+}
+
+// A timer that is not due yet is in doubt only if the former primary has fired one that the
+// promoted replica does not have.
+func TestPromotionHoldsBackALaterTimerOnlyIfItMayHaveFired(t *testing.T) {
+	t.Parallel()
+	for name, crashAfter := range map[string]time.Duration{"fired": 2 * time.Second, "not fired": time.Second / 2} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			synctest.Test(t, func(t *testing.T) {
+				d := deploy(t, way{}, false, false)
+				d.client = d.dial(d.shop)
+				d.must(call(t.Context(), d.client, "Remind", reminder))
+				time.Sleep(crashAfter)
+				d.crash(0, 1, 2)
+				d.restartAll(renamesAll)
+				d.promoteMismatch(d.longestLog())
+				time.Sleep(laterReminder)
+
+				if got := d.outcome(kind{name: reminder}); got != (outcome{1, 1, 1, 1}) {
+					t.Errorf("got %+v, want one of each", got)
+				}
+			})
+		})
+	}
 }

@@ -36,6 +36,7 @@ var (
 	nestedTimer = understudy.NewTimer("nested")
 
 	referenceTimer = understudy.NewTimer("reference")
+	reminderTimer  = understudy.NewTimer("reminder")
 )
 
 const methods = "/losses.Service/"
@@ -50,6 +51,8 @@ var serviceDesc = testservice.Describe("losses.Service",
 	testservice.Unary("StepWithReference", (*service).serveStepWithReference).Key("value"),
 	testservice.Unary("Checkout", (*service).checkout).Key("value"),
 	testservice.Unary("NextSeries", (*service).nextSeries).Key("value"),
+	testservice.Unary("Remind", (*service).remind).Key("value"),
+	testservice.Unary("Linger", (*service).linger).Key("value"),
 	testservice.Unary("PostAndWait", (*service).postAndWait).Key("value"),
 	testservice.Unary("Add", (*service).add).Key("value"),
 	testservice.Unary("Post", (*service).add).OneWay().Key("value"),
@@ -148,6 +151,7 @@ func (w *world) build(version string, p *understudytest.Process) understudytest.
 		return step(ctx, understudy.Path(kind.Value))
 	}
 	post := func(ctx context.Context, key understudy.Path) error { return s.post(ctx, string(key)) }
+	remind := func(ctx context.Context, _ understudy.Path) error { return step(ctx, reminder) }
 	nested := func(ctx context.Context, key understudy.Path) error {
 		return call(ctx, s.ledger, "Add", string(key))
 	}
@@ -158,7 +162,7 @@ func (w *world) build(version string, p *understudytest.Process) understudytest.
 	if w.isOrdinary {
 		options = append(options, replica.WithOrdinaryHandlers(),
 			replica.WithDeterministic("nested", "reference", methods+"PostAndWait", methods+"StepWithReference",
-				methods+"Checkout", methods+"NextSeries"))
+				methods+"Checkout", methods+"NextSeries", methods+"Linger"))
 	}
 	return understudytest.Release{
 		Version:  version,
@@ -166,7 +170,7 @@ func (w *world) build(version string, p *understudytest.Process) understudytest.
 		Options:  options,
 		Tables: []understudy.Declaration{counts, payment.Handle(w.pay, nil), order.Handle(w.placeOrder, done),
 			stepTimer.Handle(step), postTimer.Handle(post), nestedTimer.Handle(nested),
-			referenceTimer.Handle(s.stepWithReference)},
+			referenceTimer.Handle(s.stepWithReference), reminderTimer.Handle(remind)},
 	}
 }
 
@@ -254,6 +258,28 @@ func (s *service) nextSeries(ctx context.Context, key *text) (*empty, error) {
 		crash(s.host)
 	}
 	return s.add(ctx, key)
+}
+
+// reminder is the key of the calls of Remind, and the kind of its timer's step.
+const reminder = "reminder"
+
+// laterReminder is the delay of a reminder in every release but the original.
+const laterReminder = 5 * time.Minute
+
+// remind sets a timer. Later releases give that another key and a later time.
+func (s *service) remind(ctx context.Context, key *text) (*empty, error) {
+	if s.version == original {
+		reminderTimer.Set(ctx, understudy.Key(key.Value), understudy.Now(ctx).Add(time.Second))
+	} else {
+		reminderTimer.Set(ctx, understudy.Key(key.Value, "renamed"), understudy.Now(ctx).Add(laterReminder))
+	}
+	return new(empty), nil
+}
+
+// linger delays the checksums of the following entries, which the primary reports in log order.
+func (*service) linger(context.Context, *text) (*empty, error) {
+	time.Sleep(50 * time.Millisecond)
+	return new(empty), nil
 }
 
 // postAndWait has made its call when the loss strikes, but has not committed it.

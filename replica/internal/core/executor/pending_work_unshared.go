@@ -18,6 +18,10 @@ type Unshared struct {
 	turns   map[orderstate.OrderNum]bool // that the entries begin or continue
 	from    orderstate.OrderNum          // unless it is 0, the turns from this one on count too
 	tickets []*pb.CallID                 // that the entries issue
+
+	// firesUnknownTimer is set if an entry fires a timer that this replica lacks. The replica may
+	// have that timer under another key, and with a later time.
+	firesUnknownTimer bool
 }
 
 // hasTurn reports whether the entries begin or continue the turn that began at entry k.
@@ -67,7 +71,9 @@ func (m *Machine) unsharedTickets(u Unshared) (calls []*pb.CallID) {
 // differently than their primary. They need not be in memory any longer. The result has no tickets,
 // because those are the same in every execution of one log.
 func (m *Machine) DivergedAfter(agreed orderstate.OrderNum) Unshared {
-	return m.continuations.after(agreed)
+	u := m.continuations.after(agreed)
+	u.firesUnknownTimer = m.unknownTimer.Load() > uint64(agreed)
+	return u
 }
 
 // mayHaveOtherKey reports whether another execution of u's entries may have run the work in row

@@ -40,6 +40,15 @@ var ErrQuarantined = errors.New("replica: the replica is quarantined")
 // Quarantined reports whether the replica is barred from becoming primary. It does not take mu.
 func (m *State) Quarantined() bool { return m.Quarantine.Evidence().IsQuarantined() }
 
+// mustKeepLog reports whether no checkpoint may replace the journal's log. After a mismatch, only
+// the log can rebuild the correct state. After an accepted replay, a restart must repeat that
+// replay until a primary has served, or no primary would hold back the work that may have run.
+func (m *State) mustKeepLog() bool {
+	e := m.Quarantine.Evidence()
+	awaitsMarks := e.IsAccepted() && !m.followsServingPrimary()
+	return e.State != nil || awaitsMarks
+}
+
 // quarantineChanged notifies the journal, the primary and all waiters.
 func (m *State) quarantineChanged() {
 	m.saveQuarantine(false)

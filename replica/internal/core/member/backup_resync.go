@@ -50,8 +50,11 @@ func (m *State) needsResync() bool {
 // canPause reports whether this replica is a backup that follows a serving primary, and is not
 // already paused for a resync.
 func (m *State) canPause() bool {
-	return m.backup() != nil && m.backup().resync == nil && m.upstream != nil && m.upstream.serving
+	return m.backup() != nil && m.backup().resync == nil && m.followsServingPrimary()
 }
+
+// followsServingPrimary reports whether this replica is connected to a primary that serves.
+func (m *State) followsServingPrimary() bool { return m.upstream != nil && m.upstream.serving }
 
 // Pause pauses execution for a comparison that the primary of epoch e has requested, and returns
 // the last entry that was started. The caller may call Inspect, and must call End.

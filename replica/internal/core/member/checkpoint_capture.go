@@ -257,8 +257,7 @@ func (c *Captured) AwaitConfirmed(ctx context.Context) error {
 		bk, isBackup := role.(*backup)
 		isCompared := !isBackup || bk.live.Covers(c.Executed())
 		switch {
-		case m.Quarantine.Evidence().State != nil:
-			// A mismatch has shown that the state may be wrong.
+		case m.mustKeepLog():
 			return ErrQuarantined
 		case role.stable() >= minStable && isCompared:
 			return nil

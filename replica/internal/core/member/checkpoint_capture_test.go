@@ -14,6 +14,8 @@ import (
 	"github.com/understudy-rpc/understudy/orderstate"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/core/executor"
+	"github.com/understudy-rpc/understudy/replica/internal/rules/verify"
+	"github.com/understudy-rpc/understudy/replica/internal/wal"
 )
 
 // snapshotCounter is an application that counts its unwritten snapshots.
@@ -77,5 +79,24 @@ func TestCaptureLeaksNoSnapshotOfBarrier(t *testing.T) {
 				}
 			})
 		})
+	}
+}
+
+// A restart from such a checkpoint would replay nothing, and so would hold back no work.
+func TestAcceptedReplayIsNotCheckpointedBeforeAPrimaryServes(t *testing.T) {
+	m := newTestPrimary(t)
+	m.Quarantine.Use(func(q *verify.Quarantine) { q.RequireConsent(1, "old", "new") })
+	m.AcceptReplay()
+
+	if _, ok := m.CheckpointOptions(wal.Position{}, false); ok {
+		t.Fatal("a routine checkpoint is allowed before the primary serves")
+	}
+	if err := (&Captured{m: m}).AwaitConfirmed(t.Context()); !errors.Is(err, ErrQuarantined) {
+		t.Errorf("confirming a captured state returned %v, want ErrQuarantined", err)
+	}
+
+	m.Quarantine.Clear()
+	if _, ok := m.CheckpointOptions(wal.Position{}, false); !ok {
+		t.Error("a routine checkpoint is refused although the primary serves")
 	}
 }

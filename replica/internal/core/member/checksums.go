@@ -142,9 +142,11 @@ func (m *State) Verify(r verify.Result) {
 	}
 
 	// Nothing can show whether this entry has diverged, so a promotion must assume that it has.
-	hasServingPrimary := m.upstream != nil && m.upstream.serving
-	if want == verify.NoChecksum && !hasServingPrimary {
+	if want == verify.NoChecksum && !m.followsServingPrimary() {
 		m.Quarantine.Use(func(q *verify.Quarantine) { q.AddUnverified(r.OrderNum) })
+		if r.IsSkipped {
+			m.Quarantine.Use((*verify.Quarantine).AcceptSkip)
+		}
 	}
 
 	// The entry may have revealed such a stream. Wake the goroutine that then fetches the primary's

@@ -7,7 +7,7 @@ import "github.com/understudy-rpc/understudy/orderstate"
 // journal has the checksum of that entry.
 type unconfirmedReplay struct {
 	firstUnverified orderstate.OrderNum // the first replayed entry without a checksum, or 0
-	isAccepted      bool                // the log is another version's, and an operator has consented
+	isAccepted      bool                // an operator has consented to it, or has skipped an unverified entry
 }
 
 // AddUnverified records that entry k was replayed without a checksum, and without a primary.
@@ -16,6 +16,10 @@ func (q *Quarantine) AddUnverified(k orderstate.OrderNum) {
 		q.replay.firstUnverified = k
 	}
 }
+
+// AcceptSkip records that an operator has skipped a handler in an entry without a checksum. That
+// handler may once have completed, and the later ones may have read its writes.
+func (q *Quarantine) AcceptSkip() { q.replay.isAccepted = true }
 
 // ForgetReplay records that a primary serves, whose digests verify this replica from now on. It
 // does nothing while a mismatch is unresolved, because an operator may still promote that state.
@@ -26,7 +30,7 @@ func (q *Quarantine) ForgetReplay() {
 }
 
 // IsAccepted reports whether the state is in doubt, and becomes the group's by an operator's
-// decision: despite a mismatch, or after the replay of another version's log.
+// decision: despite a mismatch, after the replay of another version's log, or after a skip.
 func (e Evidence) IsAccepted() bool {
 	hasMismatch := e.State != nil || e.Release != nil
 	if hasMismatch {

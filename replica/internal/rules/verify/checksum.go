@@ -66,6 +66,8 @@ type Result struct {
 	// Unresumed, if not empty, describes a stream whose handler may have run in only one of the
 	// two executions of the entry.
 	Unresumed string
+	// IsSkipped means that an operator has skipped a handler in the entry.
+	IsSkipped bool
 	// IsPromotion means that the entry makes the state of a promoted replica the group's.
 	IsPromotion bool
 	// Rows names the rows that the entry has written. It may be nil, and must not be retained.
