@@ -14,8 +14,8 @@
 //   - A ticket is the session and the seqNum that this group logs for a call, and by which the
 //     callee recognizes a duplicate. It is open until the call's result is in the log. A primary
 //     inherits the open tickets of its predecessor.
-//   - A call that is marked as inherited comes from a lost group that this one replaces. That group
-//     may have sent it with a ticket that is lost too, so it must not get a new one.
+//   - A call that may have run comes from a lost group that this one replaces. That group may have
+//     sent it with a ticket that is lost too, so it must not get a new one.
 //   - A retired session takes no new tickets, and disappears with its last open one.
 //   - A channel carries one session over a connection. A link is a Sender's record of a channel.
 //   - The outbox has a queue for each target. A batch is the calls that go to one group together.

@@ -21,7 +21,7 @@ import (
 // maxSessionAttempts limits a call's tickets, in case the called group keeps expiring sessions.
 const maxSessionAttempts = 3
 
-var errInherited = status.Error(codes.Unknown,
+var errMayHaveRun = status.Error(codes.Unknown,
 	"understudy: nested call not sent: the group that this one replaces may have made it")
 
 // Log is the primary's access to its group's log. Its methods fail only if ctx or the epoch ends.
@@ -125,8 +125,8 @@ func (s *Sender) Call(
 
 	// A lost group may have made the call, so the error must not invite a retry or a refund. A read
 	// is exempt, or a callee's outage would make its timer a dead letter.
-	isInherited := info.Inherited || s.cfg.Recovering
-	if isInherited && !e.Call.IsReadOnly() {
+	mayHaveRun := info.MayHaveRun || s.cfg.Recovering
+	if mayHaveRun && !e.Call.IsReadOnly() {
 		return s.withhold(id, e, "err", err), nil
 	}
 
@@ -140,7 +140,7 @@ func (s *Sender) Call(
 func (s *Sender) withhold(id CallID, e *turn.Effect, attrs ...any) turn.EffectResult {
 	attrs = append([]any{"target", e.Call.Callee().Name(), "method", e.Label, "order_num", id.Turn}, attrs...)
 	s.log.Warn("not sending a nested call that the replaced group may have made", attrs...)
-	return turn.EffectResult{Err: errInherited}
+	return turn.EffectResult{Err: errMayHaveRun}
 }
 
 // call makes the call e to another group, which a handler has started at entry step. An
@@ -223,7 +223,7 @@ func (s *Sender) sendTicketed(
 		if len(g.tickets) == 0 {
 			// This turn began in a lost group, which may have sent the call with a ticket that is
 			// lost too. With a new one, the callee could execute it twice, so fail the call.
-			if info.Inherited || s.cfg.Recovering {
+			if info.MayHaveRun || s.cfg.Recovering {
 				return s.withhold(id, e), nil
 			}
 

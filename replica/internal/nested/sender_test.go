@@ -206,18 +206,18 @@ func (unreachableCall) Plan(context.Context, turn.EffectInfo) (turn.Plan, error)
 
 func TestCallOfLostGroupToUnreachableCalleeHasUnknownOutcome(t *testing.T) {
 	for name, tt := range map[string]struct {
-		inherited, recovering, readOnly bool
-		want                            codes.Code
+		mayHaveRun, recovering, readOnly bool
+		want                             codes.Code
 	}{
 		"new call":        {want: codes.Unavailable},
-		"inherited timer": {inherited: true, want: codes.Unknown},
-		"inherited read":  {inherited: true, readOnly: true, want: codes.Unavailable},
+		"marked timer":    {mayHaveRun: true, want: codes.Unknown},
+		"marked read":     {mayHaveRun: true, readOnly: true, want: codes.Unavailable},
 		"unfinished turn": {recovering: true, want: codes.Unknown},
 	} {
 		p := lead(t, nil)
 		p.sender.cfg.Recovering = tt.recovering
 		effect := &turn.Effect{Call: unreachableCall{fakeCall{callee: p}, tt.readOnly}}
-		info := turn.EffectInfo{Inherited: tt.inherited}
+		info := turn.EffectInfo{MayHaveRun: tt.mayHaveRun}
 
 		res, err := p.sender.Call(t.Context(), CallID{Turn: 1, Effect: 1}, 0, effect, info)
 		wantNoEffect := tt.want != codes.Unknown

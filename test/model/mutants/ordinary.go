@@ -32,7 +32,7 @@ var ordinaryPatches = []patch{
 	{"R21 outcome: a restored timer's tasks wait", ordinary, "TestRestoredTimerNeitherPaysNorPostsAgain", []edit{
 		{"internal/turn/turn.go", "t.MayInventKeys = true", `if MUTANT { return }`}}},
 	{"R21 outcome: a restored timer's calls wait", ordinary, "TestRestoredTimerNeitherPaysNorPostsAgain", []edit{
-		{ordinaryRun, "// The handler may block, and so", `if MUTANT { r.hold = wire.NoHold }`}}},
+		{ordinaryRun, "// The handler may block, and so", `if MUTANT { r.mayHaveRun = wire.FirstRun }`}}},
 	{"R21 outcome: the second lock repeats the checks of the first", simulation, "TestFixedOrdinarySeeds/sharded=true",
 		[]edit{{member + "/primary_outcomes.go", "return pr.state.Last(), ", `if MUTANT { return 0, 0, nil }`},
 			{executor + "/ordinary_fetch.go", "t.env.SetNow(now)", `if MUTANT { return false, nil }`}}},

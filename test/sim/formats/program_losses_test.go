@@ -13,14 +13,16 @@ import (
 // The programs in this file reach what protocol 4 has changed for pending work and for the calls of
 // tasks.
 
-// runHeldMessages sends calls of an outbox with each wire.Hold, before and after the activation.
+// runHeldMessages sends calls of an outbox with each mark, before and after the activation.
 // Their handlers start tasks, with and without random numbers.
 func runHeldMessages(r *recorder) {
 	sendAll := func(age string) {
-		for _, hold := range []wire.Hold{wire.NoHold, wire.HoldTasks, wire.HoldForeignCalls, wire.HoldAllCalls} {
-			key := fmt.Sprint("a/", age, " ", hold, " hold")
+		for _, mark := range []wire.MayHaveRun{
+			wire.FirstRun, wire.TasksMayHaveRun, wire.ForeignCallsMayHaveRun, wire.AllCallsMayHaveRun,
+		} {
+			key := fmt.Sprint("a/", age, " ", mark, " hold")
 			s := onA(do("task.start", key+" before", 0), observe, do("task.start", key, 0), do("effect.post", "", 0))
-			r.call("Run", s, wire.MessageKey, key, wire.MessageKey, string(hold))
+			r.call("Run", s, wire.MessageKey, key, wire.MessageKey, string(mark))
 		}
 	}
 
@@ -40,7 +42,7 @@ func runHeldResults(r *recorder) {
 		for _, result := range results {
 			key := fmt.Sprint("a/", age, " ", result.GetName())
 			s := onA(result, do("task.start", key, 0))
-			r.call("Run", s, wire.MessageKey, key, wire.MessageKey, string(wire.HoldTasks))
+			r.call("Run", s, wire.MessageKey, key, wire.MessageKey, string(wire.TasksMayHaveRun))
 		}
 	}
 

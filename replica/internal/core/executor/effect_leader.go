@@ -138,9 +138,9 @@ func (t *Turn) startEffects(l *leader) {
 
 		// The effect may have been performed already: in an earlier epoch, or before a loss.
 		a := attempt{t: t, p: p, leader: l, first: t.effects.resultBytes == 0, execution: t.currentExecution()}
-		a.hold = t.hold()
-		a.info.Inherited = a.hold.IncludesCalls()
-		a.info.Retry = t.fromLog || uint64(t.entry.First) != l.epoch || a.info.Inherited
+		a.mayHaveRun = t.mayHaveRunAtPrimary()
+		a.info.MayHaveRun = a.mayHaveRun.IncludesCalls()
+		a.info.Retry = t.fromLog || uint64(t.entry.First) != l.epoch || a.info.MayHaveRun
 
 		ctx, cancel := context.WithCancel(l.ctx)
 		p.leader = l
@@ -151,14 +151,14 @@ func (t *Turn) startEffects(l *leader) {
 
 // attempt is one primary's execution of a side effect.
 type attempt struct {
-	t         *Turn
-	p         *pendingEffect
-	leader    *leader
-	info      turn.EffectInfo
-	hold      wire.Hold
-	first     bool   // the turn has no result yet
-	execution string // the turn's execution at the Guard
-	quota     int    // see EffectLog.EffectQuota
+	t          *Turn
+	p          *pendingEffect
+	leader     *leader
+	info       turn.EffectInfo
+	mayHaveRun wire.MayHaveRun
+	first      bool   // the turn has no result yet
+	execution  string // the turn's execution at the Guard
+	quota      int    // see EffectLog.EffectQuota
 }
 
 // run performs one side effect of a handler at the primary, and logs its result, from which the
@@ -258,7 +258,7 @@ func (a attempt) perform(ctx context.Context) *pb.EffectResult {
 		return nil
 	}
 	if res.OneWay {
-		res.Message = a.t.m.holdBack(a.hold, res.Message)
+		res.Message = a.t.m.holdBack(a.mayHaveRun, res.Message)
 	}
 	return resultToProto(res)
 }

@@ -112,11 +112,11 @@ func (pr *Primary) StartServing(ctx context.Context) (first orderstate.OrderNum,
 		err = pr.recordDiscarded() // before suspendSlots, so that AwaitSuspended covers its entry
 	}
 	if err == nil && pr.callsLost && !pr.m.Quarantined() {
-		err = pr.markPendingWork(executor.Loss{Unshared: pr.unshared}) // likewise
+		err = pr.markPendingWork(executor.Loss{Entries: pr.mayHaveRun}) // likewise
 	}
 	if err == nil && evidence.IsAccepted() {
 		diverged := pr.m.Executor.DivergedAfter(pr.agreedUpTo)
-		err = pr.markPendingWork(executor.Loss{IsPromotion: true, Unshared: diverged})
+		err = pr.markPendingWork(executor.Loss{IsPromotion: true, Entries: diverged})
 	}
 	if err == nil && pr.Forced {
 		err = pr.suspendSlots(ctx)

@@ -38,11 +38,13 @@ var actions = map[pb.DeadLetterAction]action{
 type command struct {
 	action
 
-	rows      *tables.DB
-	table     string // only this table, unless it is empty
-	timer     string // only the timer or the task of this name, unless it is empty
-	key       string // only the rows at or below this key
-	inherited bool
+	rows  *tables.DB
+	table string // only this table, unless it is empty
+	timer string // only the timer or the task of this name, unless it is empty
+	key   string // only the rows at or below this key
+
+	// isForAdoption selects only the calls to other shards that may have run before a restore.
+	isForAdoption bool
 }
 
 // newCommand returns the command for req, or an error with a gRPC status.
@@ -52,7 +54,7 @@ func newCommand(req *pb.DeadLettersRequest, rows *tables.DB) (*command, error) {
 		return nil, status.Errorf(codes.InvalidArgument,
 			"understudy: unknown action on dead letters: %v", req.GetAction())
 	}
-	c := &command{action: a, rows: rows, key: string(req.GetKey()), inherited: req.GetInherited()}
+	c := &command{action: a, rows: rows, key: string(req.GetKey()), isForAdoption: req.GetInherited()}
 
 	name := req.GetTable()
 	holdsWork := (tables.IsTimerTable(name) || tables.IsOutboxTable(name)) && rows.Catalog().Tables[name] != nil
@@ -111,11 +113,11 @@ func (c *command) selects(row tables.Row) bool {
 // mayResolve reports whether this group is responsible for a row.
 //
 // Normally only the owner of a slot may resolve its dead letters. The exception follows a restore,
-// which turns the outbox's calls into "inherited" dead letters, because the lost group may have
-// sent them. understudyctl shards adopt asks for those before the group owns any slot.
+// which turns the outbox's calls into dead letters, because they may have run in the lost group.
+// understudyctl shards adopt asks for those before the group owns any slot.
 func (c *command) mayResolve(row tables.Row) bool {
-	if c.inherited {
-		return tables.IsOutboxTable(row.Table) && nested.DecodeCall(row.Value).GetInherited()
+	if c.isForAdoption {
+		return tables.IsOutboxTable(row.Table) && nested.MayHaveRun(nested.DecodeCall(row.Value))
 	}
 	return row.IsIn(c.rows.Owned())
 }

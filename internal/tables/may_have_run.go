@@ -3,8 +3,33 @@ package tables
 import (
 	"google.golang.org/grpc/codes"
 
+	"github.com/understudy-rpc/understudy/internal/format"
+	"github.com/understudy-rpc/understudy/internal/wire"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
+
+// MayHaveRun returns which work of the handler of t must wait for an operator. t may be nil.
+func MayHaveRun(t *pb.Timer) wire.MayHaveRun {
+	switch {
+	case t.GetMaybeFired():
+		return wire.AllCallsMayHaveRun
+	case t.GetRetriedMaybeFired():
+		return wire.TasksMayHaveRun
+	}
+	return wire.FirstRun
+}
+
+// MarkMayHaveRun records that the handler of t may have run before a loss of data.
+func MarkMayHaveRun(t *pb.Timer) { t.MaybeFired = true }
+
+// WeakenMayHaveRun releases the calls of the handler of t, when an operator retries t. The mark
+// still covers the handler's tasks, if the protocol can store that.
+func WeakenMayHaveRun(t *pb.Timer, protocol uint32) {
+	if t.GetMaybeFired() && protocol >= format.HeldTaskProtocol {
+		t.RetriedMaybeFired = true
+	}
+	t.MaybeFired = false
+}
 
 // HeldBackReason explains to an operator why a task was held back.
 const HeldBackReason = "not attempted: a handler that may have run before a loss of data has started this task, " +

@@ -11,10 +11,10 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/nested"
 )
 
-// Unshared describes the last entries of a log, whose handlers another primary may have run with
-// other results. It has then sent their work with other tickets and other keys. The zero value
-// describes no entry.
-type Unshared struct {
+// MayHaveRunEntries describes the last entries of a log, whose handlers another primary may have
+// run with other results. It has then sent their work with other tickets and other keys. The zero
+// value describes no entry.
+type MayHaveRunEntries struct {
 	turns   map[orderstate.OrderNum]bool // that the entries begin or continue
 	from    orderstate.OrderNum          // unless it is 0, the turns from this one on count too
 	tickets []*pb.CallID                 // that the entries issue
@@ -25,16 +25,16 @@ type Unshared struct {
 }
 
 // hasTurn reports whether the entries begin or continue the turn that began at entry k.
-func (u Unshared) hasTurn(k orderstate.OrderNum) bool {
-	return u.turns[k] || (u.from != 0 && k >= u.from)
+func (e MayHaveRunEntries) hasTurn(k orderstate.OrderNum) bool {
+	return e.turns[k] || (e.from != 0 && k >= e.from)
 }
 
-// UnsharedAfter describes the entries of h that follow stable. A lost history may have others in
+// UnstableAfter describes the entries of h that follow stable. A lost history may have others in
 // their place.
-func UnsharedAfter(h *orderstate.History, stable orderstate.OrderNum) Unshared {
-	u := Unshared{turns: map[orderstate.OrderNum]bool{}}
+func UnstableAfter(h *orderstate.History, stable orderstate.OrderNum) MayHaveRunEntries {
+	e := MayHaveRunEntries{turns: map[orderstate.OrderNum]bool{}}
 	for _, o := range h.Above(stable) {
-		u.turns[o.OrderNum] = true
+		e.turns[o.OrderNum] = true
 		msg, ok := h.Lookup(o.Message())
 		if !ok || o.Kind != orderstate.Command {
 			continue
@@ -44,20 +44,23 @@ func UnsharedAfter(h *orderstate.History, stable orderstate.OrderNum) Unshared {
 		// a side effect, whose result may differ in the lost history.
 		c := decodeCommand(msg.Body.(*wire.Body).Payload)
 		if result := c.GetResult(); result != nil {
-			u.turns[orderstate.OrderNum(result.GetTurn())] = true
+			e.turns[orderstate.OrderNum(result.GetTurn())] = true
 		}
 		for _, t := range c.GetCaller().GetIssued() {
-			u.tickets = append(u.tickets, t.GetCall())
+			e.tickets = append(e.tickets, t.GetCall())
 		}
 	}
-	return u
+	return e
 }
 
-// unsharedTickets returns the calls whose open tickets a callee may not know from the lost history.
-// The group's own state is exempt, because it knows exactly the tickets of its log.
-func (m *Machine) unsharedTickets(u Unshared) (calls []*pb.CallID) {
+// ticketsToClose returns the calls whose tickets e has issued, and that still wait for a result.
+// Resending one is not safe. For example, the lost primary may have sent the same payment with
+// ticket 8, so the callee would not recognize it under ticket 7, and would execute it again.
+//
+// A call to the group itself is exempt, because that callee has lost the same entries.
+func (m *Machine) ticketsToClose(e MayHaveRunEntries) (calls []*pb.CallID) {
 	isShard := m.app.owned() != nil
-	for _, call := range u.tickets {
+	for _, call := range e.tickets {
 		target, isOpen := m.caller.TicketTarget(call)
 		isForeign := isShard || !m.app.IsOwnService(target)
 		if isOpen && isForeign {
@@ -70,34 +73,34 @@ func (m *Machine) unsharedTickets(u Unshared) (calls []*pb.CallID) {
 // DivergedAfter describes the entries that follow agreed, which this replica may have executed
 // differently than their primary. They need not be in memory any longer. The result has no tickets,
 // because those are the same in every execution of one log.
-func (m *Machine) DivergedAfter(agreed orderstate.OrderNum) Unshared {
-	u := m.continuations.after(agreed)
-	u.firesUnknownTimer = m.unknownTimer.Load() > uint64(agreed)
-	return u
+func (m *Machine) DivergedAfter(agreed orderstate.OrderNum) MayHaveRunEntries {
+	e := m.continuations.after(agreed)
+	e.firesUnknownTimer = m.unknownTimer.Load() > uint64(agreed)
+	return e
 }
 
-// mayHaveOtherKey reports whether another execution of u's entries may have run the work in row
+// mayHaveOtherKey reports whether another execution of e's entries may have run the work in row
 // under another key. It has not if the log has a ticket or an attempt for this key.
 //
 // A row that has arrived with its slot names another group's entry. It may be reported needlessly,
-// but no entry of u has created it.
-func (m *Machine) mayHaveOtherKey(row tables.Row, u Unshared) bool {
+// but no entry of e has created it.
+func (m *Machine) mayHaveOtherKey(row tables.Row, e MayHaveRunEntries) bool {
 	if tables.IsOutboxTable(row.Table) {
 		_, hasTicket := m.caller.TicketTarget(&pb.CallID{Row: []byte(row.Key)})
-		return !hasTicket && u.hasTurn(nested.EntryOf(row.Key))
+		return !hasTicket && e.hasTurn(nested.EntryOf(row.Key))
 	}
 
 	timer := tables.DecodeTimer(row.Value)
-	return timer.GetAttempts() == 0 && u.hasTurn(orderstate.OrderNum(timer.GetSetBy()))
+	return timer.GetAttempts() == 0 && e.hasTurn(orderstate.OrderNum(timer.GetSetBy()))
 }
 
-// hasOpenTurn reports whether a turn of u is unfinished. Its handler may have ended in another
+// hasOpenTurn reports whether a turn of e is unfinished. Its handler may have ended in another
 // execution, for example in a release that makes one side effect fewer.
-func (m *Machine) hasOpenTurn(u Unshared) bool {
+func (m *Machine) hasOpenTurn(e MayHaveRunEntries) bool {
 	m.steps.mu.Lock()
 	defer m.steps.mu.Unlock()
 	for began := range m.steps.open {
-		if u.hasTurn(began) {
+		if e.hasTurn(began) {
 			return true
 		}
 	}
@@ -143,18 +146,18 @@ func (cs *continuations) add(entry, turn orderstate.OrderNum) {
 
 // after returns the turns that begin or continue after entry k. If it has forgotten some, it
 // returns every turn that may be among them.
-func (cs *continuations) after(k orderstate.OrderNum) Unshared {
+func (cs *continuations) after(k orderstate.OrderNum) MayHaveRunEntries {
 	cs.mu.Lock()
 	defer cs.mu.Unlock()
 
-	u := Unshared{turns: map[orderstate.OrderNum]bool{}, from: k + 1}
+	e := MayHaveRunEntries{turns: map[orderstate.OrderNum]bool{}, from: k + 1}
 	if cs.lastDropped > k {
-		u.from -= min(cs.maxDistance, k)
+		e.from -= min(cs.maxDistance, k)
 	}
 	for _, c := range cs.recent {
 		if c.entry > k {
-			u.turns[c.turn] = true
+			e.turns[c.turn] = true
 		}
 	}
-	return u
+	return e
 }

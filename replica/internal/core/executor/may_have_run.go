@@ -2,6 +2,7 @@ package executor
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"iter"
 
@@ -18,19 +19,41 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/nested"
 )
 
-// Work that is pending when an operator accepts a loss of data may have run already. It runs again,
-// because its writes are lost. But its calls to other services, and the tasks whose keys it may
-// have invented, wait for an operator. Each kind of work has a mark for that:
+// Work that is pending when an operator accepts a loss of data may have run already. For example, a
+// timer pays a supplier at 12:05, and an operator then restores a snapshot of 12:00. The timer is
+// pending again, and would pay a second time. This comment states the whole rule for such work.
 //
-//	a timer or a task              Timer.maybe_fired
-//	a call to the own service      a wire.Hold in its metadata
+// Its handler runs again, because its writes are lost. But the group holds back whatever a receiver
+// could not recognize as a repetition:
+//
+//   - A call that has a ticket is resent under that ticket, and never under a new one.
+//   - Any other one-way call becomes a dead letter, and any other writing call fails with Unknown.
+//   - A task becomes a dead letter if its handler may have invented its key, as with Rand.
+//
+// A one-way call to the own service is delivered if the loss has undone its effects too, and its
+// handler gets the mark. A shard cannot know that, so it holds such calls back. An operator's retry
+// of a dead letter weakens the mark. That releases the handler's calls, whose receivers the
+// operator can check, but not its tasks.
+//
+// The mark is a wire.MayHaveRun. The stored fields that hold it have names of their own:
+//
+//	an overdue timer, or a task    Timer.maybe_fired, and retried_maybe_fired after a retry
+//	a call in the outbox           OneWayCall.inherited
+//	the handler of such a call     the second value of wire.MessageKey
 //	an unfinished call or stream   Discarded.unfinished_up_to
 //
-// The work that such a handler starts has no mark. Nothing records how many steps of a chain were
+// The work that a marked handler starts has no mark. Nothing records how many steps of a chain were
 // lost, so an endless chain would never deliver another call.
 //
-// A promotion loses no entry, but the original execution of the last ones. Their work may have run
-// under other keys, so it gets the same marks.
+// Which work gets the mark depends on the loss:
+//
+//   - A restore marks all pending work. So does a forced recovery that may lack a stable entry. The
+//     lost primary may also have run the last entries of the remaining log with other results, so
+//     their tasks are held back, and their tickets are closed.
+//   - A promotion loses no entry, but the original execution of the last ones. It marks only the
+//     work of the entries after the last one whose digest or checksum has matched, or every planned
+//     upgrade would leave dead letters. The same applies to the replay of another version's log,
+//     and to a skip of an entry that has no checksum.
 
 // A Loss describes how a group has come to lack entries, or their original effects.
 type Loss struct {
@@ -43,10 +66,10 @@ type Loss struct {
 	// IsReplacement is set if the rows are the leftovers of a replica that has kept running.
 	IsReplacement bool
 	// IsPromotion is set if the log is complete, and an operator has accepted this replica's
-	// execution of it. Only the work of the Unshared entries is marked then.
+	// execution of it. Only the work of Entries is marked then.
 	IsPromotion bool
-	// Unshared holds the entries in whose place the lost history may have others.
-	Unshared Unshared
+	// Entries holds the entries that may have run with other results before the loss.
+	Entries MayHaveRunEntries
 }
 
 // BootstrapRows marks the pending work of a new group. The caller must hold the state lock.
@@ -67,7 +90,7 @@ func (m *Machine) MarkUnfinished() {
 // recovery or a promotion. It logs the marks, and does not wait for the parked turns.
 func (m *Machine) MarkPendingWork(ctx context.Context, loss Loss) error {
 	// This mark covers every open call and aborts every stream, so a promotion avoids it if it can.
-	mayHaveEnded := !loss.IsPromotion || m.hasOpenTurn(loss.Unshared)
+	mayHaveEnded := !loss.IsPromotion || m.hasOpenTurn(loss.Entries)
 	if mayHaveEnded && loss.Protocol >= format.PendingWorkProtocol {
 		if err := m.MergeDiscarded(ctx, &pb.Discarded{UnfinishedUpTo: uint64(m.Executed())}); err != nil {
 			return err
@@ -89,8 +112,8 @@ func (m *Machine) MarkPendingWork(ctx context.Context, loss Loss) error {
 		update.Retired = m.caller.ActiveSessions()
 	}
 
-	// Close the unshared tickets first, because markCall holds back only calls without a ticket.
-	update.Closed = m.unsharedTickets(loss.Unshared)
+	// Close the tickets first, because markCall holds back only calls without a ticket.
+	update.Closed = m.ticketsToClose(loss.Entries)
 	if err := flush(); err != nil {
 		return err
 	}
@@ -135,7 +158,7 @@ func (m *Machine) markedRows(loss Loss) iter.Seq[tables.Row] {
 
 	return func(yield func(tables.Row) bool) {
 		for row := range m.rows.All(isWork) {
-			if loss.IsPromotion && !m.mayHaveOtherKey(row, loss.Unshared) {
+			if loss.IsPromotion && !m.mayHaveOtherKey(row, loss.Entries) {
 				continue
 			}
 
@@ -156,22 +179,22 @@ func (m *Machine) markedRows(loss Loss) iter.Seq[tables.Row] {
 // unless it has a ticket, or its receiver has lost its effect too.
 func (m *Machine) markCall(row tables.Row, loss Loss) []byte {
 	if !m.app.IsOwnService(nested.DecodeCall(row.Value).GetTarget()) {
-		return m.caller.Inherit(row, false)
+		return m.caller.MarkMayHaveRun(row, false)
 	}
 
 	// A shard cannot know what the other shards have lost; see mover.Mover.Adopt. A promotion keeps
 	// the entries in which the group has executed the call under another key.
 	mayKeepEffect := m.app.owned() != nil || loss.IsPromotion
-	hold := wire.HoldForeignCalls
+	mark := wire.ForeignCallsMayHaveRun
 	if mayKeepEffect {
-		hold = wire.HoldAllCalls
+		mark = wire.AllCallsMayHaveRun
 	}
 	if loss.Protocol >= format.PendingWorkProtocol {
-		row.Value = nested.WithHold(row.Value, hold)
+		row.Value = nested.WithMayHaveRun(row.Value, mark)
 	}
 
 	if mayKeepEffect || loss.IsReplacement {
-		return m.caller.Inherit(row, loss.IsRestore)
+		return m.caller.MarkMayHaveRun(row, loss.IsRestore)
 	}
 	return row.Value
 }
@@ -181,15 +204,15 @@ func (m *Machine) markTimer(row tables.Row, loss Loss) []byte {
 	timer := tables.DecodeTimer(row.Value)
 	isOverdue := timer.GetDueUs() <= max(loss.Now, m.origin.LastTime)
 	isTask := m.isTaskTimer(row) // an operator can run a task before it is due
-	mayHaveRun := isOverdue || isTask || loss.Unshared.firesUnknownTimer
+	mayHaveRun := isOverdue || isTask || loss.Entries.firesUnknownTimer
 	if !mayHaveRun {
 		return row.Value
 	}
-	timer.MaybeFired = true
+	tables.MarkMayHaveRun(timer)
 
 	// The handler that has started this task had no mark yet, and may have invented its key.
-	isUnshared := loss.Unshared.hasTurn(orderstate.OrderNum(timer.GetSetBy()))
-	if isTask && isUnshared && timer.GetAttempts() == 0 { // only a stable task is attempted
+	mayHaveOtherKey := loss.Entries.hasTurn(orderstate.OrderNum(timer.GetSetBy()))
+	if isTask && mayHaveOtherKey && timer.GetAttempts() == 0 { // only a stable task is attempted
 		tables.HoldBack(timer)
 	}
 	return tables.EncodeTimer(timer)
@@ -213,7 +236,7 @@ func (t *Turn) continuesAfterLoss() bool {
 func (t *Turn) noteOutsideResult(env *turn.Turn) {
 	if env.Protocol >= format.PendingWorkProtocol {
 		env.MayInventKeys = true
-		env.MaybeFired = env.MaybeFired || t.continuesAfterLoss()
+		env.MayHaveRun = env.MayHaveRun || t.continuesAfterLoss()
 	}
 }
 
@@ -227,7 +250,7 @@ func (t *Turn) holdBackEarlierCalls() {
 	}
 	for _, row := range t.effects.posted {
 		if !nested.DecodeCall(row.Value).GetDead() {
-			row.Value = t.m.holdBack(wire.HoldAllCalls, row.Value)
+			row.Value = t.m.holdBack(wire.AllCallsMayHaveRun, row.Value)
 			t.env.Tx.PutRow(row)
 		}
 	}
@@ -247,16 +270,17 @@ func (m *Machine) UnfinishedStreams() (ids []orderstate.MessageID) {
 	return ids
 }
 
-// isMarked reports whether the turn's timer or request has a mark. Unlike hold, it has the same
-// result on every replica, and for the whole turn.
-func (t *Turn) isMarked() bool {
-	hasHold := t.protocol >= format.PendingWorkProtocol && wire.IsMaybeSent(t.caller)
-	return hasHold || t.timer.GetMaybeFired() || t.timer.GetRetriedMaybeFired()
+// mayHaveRun reports whether the turn's timer or request has a mark. The result is the same on
+// every replica, and for the whole turn, so a deterministic handler may depend on it.
+func (t *Turn) mayHaveRun() bool {
+	hasMarkedRequest := t.protocol >= format.PendingWorkProtocol && wire.MayHaveRunOf(t.caller) != wire.FirstRun
+	return hasMarkedRequest || tables.MayHaveRun(t.timer) != wire.FirstRun
 }
 
-// hold returns which work of the turn's handler must wait for an operator. A forced recovery can
-// change the result while the turn is parked, so only the primary may act on it.
-func (t *Turn) hold() wire.Hold {
+// mayHaveRunAtPrimary returns which work of the turn's handler must wait for an operator. Unlike
+// mayHaveRun, it also covers a turn that was open at a loss. A forced recovery can thus change the
+// result while the turn is parked, and only the primary may act on it.
+func (t *Turn) mayHaveRunAtPrimary() wire.MayHaveRun {
 	began := t.entry.OrderNum
 	if t.stream != nil {
 		began = t.stream.openedAt
@@ -264,31 +288,29 @@ func (t *Turn) hold() wire.Hold {
 
 	switch {
 	case t.m.discarded.isRestore.Load(): // BootstrapRows will mark the calls to the own service
-		return wire.HoldForeignCalls
-	case t.timer.GetMaybeFired() || t.m.wasUnfinished(began):
-		return wire.HoldAllCalls
-	case t.timer.GetRetriedMaybeFired():
-		return wire.HoldTasks
+		return wire.ForeignCallsMayHaveRun
+	case t.m.wasUnfinished(began):
+		return wire.AllCallsMayHaveRun
 	}
-	return wire.HoldOf(t.caller)
+	return cmp.Or(tables.MayHaveRun(t.timer), wire.MayHaveRunOf(t.caller))
 }
 
-// holdBack returns the row's value for a one-way call that a handler makes under hold: value
-// itself, or a dead letter if the call must wait for an operator.
-func (m *Machine) holdBack(hold wire.Hold, value []byte) []byte {
-	if !hold.IncludesCalls() {
+// holdBack returns the row's value for a one-way call that a handler with the given mark makes:
+// value itself, or a dead letter if the call must wait for an operator.
+func (m *Machine) holdBack(mark wire.MayHaveRun, value []byte) []byte {
+	if !mark.IncludesCalls() {
 		return value
 	}
 
 	if m.app.IsOwnService(nested.DecodeCall(value).GetTarget()) {
-		if hold == wire.HoldForeignCalls {
+		if mark == wire.ForeignCallsMayHaveRun {
 			return value
 		}
 
 		// The loss has erased the call's effect, so the operator will retry it. Its handler may
 		// still have started tasks.
 		if m.Protocol() >= format.PendingWorkProtocol {
-			value = nested.WithHold(value, wire.HoldTasks)
+			value = nested.WithMayHaveRun(value, wire.TasksMayHaveRun)
 		}
 	}
 	return nested.EncodeDead(nested.DecodeCall(value), codes.Unknown)
