@@ -133,6 +133,7 @@ var ways = []way{
 	{name: "accept a replay", lose: (*deployment).acceptReplay},
 	{name: "skip a call", lose: (*deployment).skipCall},
 	{name: "skip a call without a checksum", lose: (*deployment).skipUnverifiedCall},
+	{name: "skip a call whose end has no checksum", lose: (*deployment).skipUnverifiedEnd},
 	{name: "upgrade with paused clients", backupVersion: renamesAll, isExact: true,
 		lose: (*deployment).upgradeWithPausedClients},
 	{name: "without two, by default", isExact: true, lose: (*deployment).forceWithoutTwo},

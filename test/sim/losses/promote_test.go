@@ -169,10 +169,28 @@ func (d *deployment) skipCall() {
 func (d *deployment) skipUnverifiedCall() {
 	d.runWork()
 	time.Sleep(time.Second)
-	go func() { _ = call(d.t.Context(), d.client, "Linger", "slow call") }() // its client is killed
-	time.Sleep(5 * time.Millisecond)
-	go func() { _ = call(d.t.Context(), d.client, "NextSeries", checkout) }()
-	time.Sleep(5 * time.Millisecond)
+	d.skipAfterCalls("Linger", "NextSeries")
+}
+
+// skipUnverifiedEnd is like skipUnverifiedCall, but the journals have the checksum of the call's
+// first step, which has made a side effect.
+func (d *deployment) skipUnverifiedEnd() {
+	d.runWork()
+	time.Sleep(time.Second)
+	d.mu.Lock()
+	d.seriesWait = 15 * time.Millisecond
+	d.mu.Unlock()
+	d.skipAfterCalls("NextSeries", "Linger")
+}
+
+// skipAfterCalls begins calls of the given methods and a checkout, cuts the power once that has
+// paid, and skips NextSeries.
+func (d *deployment) skipAfterCalls(names ...string) {
+	keys := map[string]string{"Linger": "slow call", "NextSeries": checkout}
+	for _, name := range names {
+		go func() { _ = call(d.t.Context(), d.client, name, keys[name]) }() // its client is killed
+		time.Sleep(10 * time.Millisecond)
+	}
 	d.checkOut()
 	d.crash(0, 1, 2)
 

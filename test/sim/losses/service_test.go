@@ -82,6 +82,8 @@ type world struct {
 	payments map[string]map[string]bool // the idempotency keys that the provider has seen, by kind
 	// crashProcess, if not nil, ends a process that executes NextSeries. It does not return.
 	crashProcess func(host string)
+	// seriesWait, unless it is 0, is the duration of a side effect that NextSeries makes.
+	seriesWait time.Duration
 }
 
 // pay is the function run of the task payment.
@@ -253,9 +255,20 @@ func (s *service) checkout(ctx context.Context, key *text) (*empty, error) {
 func (s *service) nextSeries(ctx context.Context, key *text) (*empty, error) {
 	s.mu.Lock()
 	crash := s.crashProcess
+	wait := s.seriesWait
 	s.mu.Unlock()
 	if crash != nil {
 		crash(s.host)
+	}
+
+	if wait > 0 {
+		sleep := func(context.Context) ([]byte, error) {
+			time.Sleep(wait)
+			return nil, nil
+		}
+		if _, err := understudy.SideEffect(ctx, "wait", sleep); err != nil {
+			return nil, err
+		}
 	}
 	return s.add(ctx, key)
 }

@@ -53,7 +53,7 @@ import (
 //   - A promotion loses no entry, but the original execution of the last ones. It marks only the
 //     work of the entries after the last one whose digest or checksum has matched, or every planned
 //     upgrade would leave dead letters. The same applies to the replay of another version's log,
-//     and to a skip of an entry that has no checksum.
+//     and to a skip of a handler whose end has no checksum.
 
 // A Loss describes how a group has come to lack entries, or their original effects.
 type Loss struct {

@@ -120,6 +120,10 @@ func (m *State) Verify(r verify.Result) {
 		return
 	}
 
+	if r.IsSkipped {
+		m.acceptSkip(r.OrderNum)
+	}
+
 	// Return without locking in the two common cases: this backup executes entries as they arrive
 	// and compares digests instead (shouldVerify is false), or the checksums match.
 	//
@@ -144,9 +148,6 @@ func (m *State) Verify(r verify.Result) {
 	// Nothing can show whether this entry has diverged, so a promotion must assume that it has.
 	if want == verify.NoChecksum && !m.followsServingPrimary() {
 		m.Quarantine.Use(func(q *verify.Quarantine) { q.AddUnverified(r.OrderNum) })
-		if r.IsSkipped {
-			m.Quarantine.Use((*verify.Quarantine).AcceptSkip)
-		}
 	}
 
 	// The entry may have revealed such a stream. Wake the goroutine that then fetches the primary's
@@ -188,6 +189,19 @@ func (m *State) Verify(r verify.Result) {
 			"order_num", uint64(r.OrderNum), "method", r.Method, "mismatch", v.Mismatch.Detail)
 	}
 	m.quarantineChanged()
+}
+
+// acceptSkip records that an operator has skipped a handler in entry k, unless the entry's checksum
+// shows how that handler has ended. It acquires mu.
+func (m *State) acceptSkip(k orderstate.OrderNum) {
+	want := m.Executor.Checksums.Get(k)
+	mayHaveCompleted := want == verify.NoChecksum || verify.IsParked(want)
+
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if mayHaveCompleted && !m.followsServingPrimary() {
+		m.Quarantine.Use((*verify.Quarantine).AcceptSkip)
+	}
 }
 
 // AwaitQuarantine waits until the replica is quarantined.

@@ -17,7 +17,7 @@ func (q *Quarantine) AddUnverified(k orderstate.OrderNum) {
 	}
 }
 
-// AcceptSkip records that an operator has skipped a handler in an entry without a checksum. That
+// AcceptSkip records that an operator has skipped a handler whose end has no checksum. That
 // handler may once have completed, and the later ones may have read its writes.
 func (q *Quarantine) AcceptSkip() { q.replay.isAccepted = true }
 
