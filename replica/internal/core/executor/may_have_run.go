@@ -26,7 +26,8 @@ import (
 // Its handler runs again, because its writes are lost. But the group holds back whatever a receiver
 // could not recognize as a repetition:
 //
-//   - A call that has a ticket is resent under that ticket, and never under a new one.
+//   - A call that has a ticket is resent under that ticket, and never under a new one. It counts
+//     as a call without one if the callee has discarded its session or its reply.
 //   - Any other one-way call becomes a dead letter, and any other writing call fails with Unknown.
 //   - A task becomes a dead letter if its handler may have invented its key, as with Rand.
 //
@@ -199,7 +200,8 @@ func (m *Machine) markCall(row tables.Row, loss Loss) []byte {
 	return row.Value
 }
 
-// markTimer returns the value of a timer's row after a loss.
+// markTimer returns the value of a timer's row after a loss. It marks the timer if that may have
+// fired, and holds back a task that may have run under another key.
 func (m *Machine) markTimer(row tables.Row, loss Loss) []byte {
 	timer := tables.DecodeTimer(row.Value)
 	isOverdue := timer.GetDueUs() <= max(loss.Now, m.origin.LastTime)
@@ -210,9 +212,11 @@ func (m *Machine) markTimer(row tables.Row, loss Loss) []byte {
 	}
 	tables.MarkMayHaveRun(timer)
 
-	// The handler that has started this task had no mark yet, and may have invented its key.
+	// The task itself may have run under another key. For example, its handler has put a random
+	// number into the key, and the former primary has drawn another. The receiver would execute
+	// both. A task with an attempt is exempt, because only a stable one is attempted.
 	mayHaveOtherKey := loss.Entries.hasTurn(orderstate.OrderNum(timer.GetSetBy()))
-	if isTask && mayHaveOtherKey && timer.GetAttempts() == 0 { // only a stable task is attempted
+	if isTask && mayHaveOtherKey && timer.GetAttempts() == 0 {
 		tables.HoldBack(timer)
 	}
 	return tables.EncodeTimer(timer)
