@@ -28,7 +28,7 @@ var ordinaryPatches = []patch{
 	{"R21 outcome: a side effect has no idempotency key", ordinary, "TestSideEffectGetsNoIdempotencyKey", []edit{
 		{executor + "/ordinary_effects.go", "env.Tx.Fail(status.Errorf(", `if MUTANT { return }`}}},
 	{"R21 outcome: a run makes no writing call", ordinary, "TestCallToAnotherGroupMayOnlyRead", []edit{
-		{executor + "/ordinary_effects.go", "case plan != turn.Plan{}:", `case MUTANT:`}}},
+		{executor + "/nested_plan.go", "case plan != turn.Plan{}:", `case MUTANT:`}}},
 	{"R21 outcome: a restored timer's tasks wait", ordinary, "TestRestoredTimerNeitherPaysNorPostsAgain", []edit{
 		{"internal/turn/turn.go", "t.MayInventKeys = true", `if MUTANT { return }`}}},
 	{"R21 outcome: a restored timer's calls wait", ordinary, "TestRestoredTimerNeitherPaysNorPostsAgain", []edit{
