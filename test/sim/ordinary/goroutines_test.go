@@ -418,14 +418,17 @@ func TestCommitIncludesOnlyWholeOperations(t *testing.T) {
 		g := build{declared: []understudy.Declaration{p.task()}}.startRecorded(t, func(string, string) {})
 
 		var started atomic.Int32
+		var refused []understudy.Path // the first key of each call that StartOnce has not started
 		for call := range 20 {
 			var wg sync.WaitGroup
 			g.write("ann", func(ctx context.Context) (string, error) {
 				wg.Go(func() {
 					ctx := yieldingContext{ctx}
-					for i := 0; payout.StartOnce(ctx, understudy.Key("ann", call, i), new(text)); i++ {
+					i := 0
+					for ; payout.StartOnce(ctx, understudy.Key("ann", call, i), new(text)); i++ {
 						started.Add(1)
 					}
+					refused = append(refused, understudy.Key("ann", call, i))
 				})
 				for range call {
 					runtime.Gosched()
@@ -439,6 +442,14 @@ func TestCommitIncludesOnlyWholeOperations(t *testing.T) {
 		if got, want := p.payments(), int(started.Load()); got != want {
 			t.Errorf("%d tasks have run, want %d", got, want)
 		}
+		g.write("ann", func(ctx context.Context) (string, error) {
+			for _, key := range refused {
+				if payout.IsPending(ctx, key) {
+					t.Errorf("a part of the task %s has committed", key)
+				}
+			}
+			return "", nil
+		})
 	})
 }
 
