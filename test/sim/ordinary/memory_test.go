@@ -39,28 +39,33 @@ func (b build) startWithSlowBackups(t *testing.T) *group {
 	return g
 }
 
-// Each run produces an outcome, which the primary keeps until the log has space for it.
+// Each run produces an outcome, which the primary keeps until the log has space for it. The Fetch
+// lets all calls begin while the log is empty, or the limits on new calls would hold them back.
+//
+// The test counts the runs before the backups have made space. After that, as many handlers as have
+// a processor token may start before the first has an outcome, so some may be refused and repeated.
 func TestBurstOfLargeOutcomesWaitsWithinTheMemoryLimit(t *testing.T) {
-	type wrap = func(handler) handler
-	forEach(t, map[string]wrap{
-		"at once":     func(h handler) handler { return h },
-		"after Fetch": func(h handler) handler { return afterFetch(100*time.Millisecond, h) },
-	}, func(t *testing.T, wrap wrap) {
+	inBubble(t, func(t *testing.T) {
+		const fetchTime = 100 * time.Millisecond
 		g := build{}.startWithSlowBackups(t)
-		var outcomes, replies atomic.Int32
-		concurrently(burst, func(i int) {
-			time.Sleep(time.Duration(i) * 100 * time.Microsecond)
-			_, err := g.call(write, fmt.Sprint(i), wrap(func(context.Context) (string, error) {
-				if n := outcomes.Add(1) - replies.Load(); n > 2*memoryLimit/outcomeSize {
-					t.Errorf("%d outcomes have no reply yet", n)
-				}
-				return largeText, nil
-			}))
-			g.wantCode(err, codes.OK)
-			replies.Add(1)
+		var outcomes atomic.Int32
+		produce := afterFetch(fetchTime, func(context.Context) (string, error) {
+			outcomes.Add(1)
+			return largeText, nil
 		})
-		if n := outcomes.Load(); n != burst {
-			t.Errorf("got %d runs for %d calls", n, burst)
+
+		// By this time all fetches have ended, and the backups have received about two outcomes.
+		counted := make(chan int32, 1)
+		time.AfterFunc(fetchTime+5*time.Millisecond, func() { counted <- outcomes.Load() })
+		concurrently(burst, func(i int) {
+			time.Sleep(time.Duration(i) * 10 * time.Microsecond) // each outcome counts before the next
+			_, err := g.call(write, fmt.Sprint(i), produce)
+			g.wantCode(err, codes.OK)
+		})
+
+		const most = memoryLimit / outcomeSize
+		if n := <-counted; n == 0 || n > most {
+			t.Errorf("%d of %d handlers have continued before the log had space, want 1 to %d", n, burst, most)
 		}
 	})
 }
