@@ -96,7 +96,8 @@ func useNotebook(ctx context.Context, conn grpc.ClientConnInterface) (results []
 func TestUnitRunsCallsAsAGroupDoes(t *testing.T) {
 	release := understudytest.Release{Register: new(notebook).register, Tables: []understudy.Declaration{pages},
 		Options: []replica.Option{replica.WithKey(notebookPath+"Write", "value"),
-			replica.WithIncomingMetadata("shared"), replica.WithReplicatedUnaryInterceptor(markIntercepted)}}
+			replica.WithIncomingMetadata("shared"), replica.WithPrincipal(replica.Anonymous),
+			replica.WithReplicatedUnaryInterceptor(markIntercepted)}}
 	want := []string{
 		`Write commit: OK "commit" [commit]`,
 		`Write refuse: OutOfRange "" [refuse]`,

@@ -2,6 +2,7 @@ package frontend
 
 import (
 	"context"
+	"errors"
 	"slices"
 
 	"google.golang.org/grpc/codes"
@@ -26,12 +27,14 @@ const (
 	AnonymousCallers
 )
 
+// stateCallers is the remedy for UnstatedCallers.
+const stateCallers = "give replica.WithPrincipal a function that returns the user, replica.ByCertificate if each " +
+	"user has a certificate, or replica.Anonymous if all callers may share their keys and replies; with package " +
+	"server, use server.WithUser, or pass the option to server.WithReplicaOptions"
+
 // The refusals of checkKeyOwner.
 var (
-	errUnstatedCallers = keyRefusal("the service has not said who its callers are", "give replica.WithPrincipal "+
-		"a function that returns the user, replica.ByCertificate if each user has a certificate, or "+
-		"replica.Anonymous if all callers may share their keys and replies; with package server, use "+
-		"server.WithUser, or pass the option to server.WithReplicaOptions")
+	errUnstatedCallers = keyRefusal("the service has not said who its callers are", stateCallers)
 	errUnnamedCaller = keyRefusal("the function of replica.WithPrincipal has not named its caller",
 		"let the function return the user, or use replica.Anonymous if all callers may share their keys and replies")
 	errUncertifiedCaller = keyRefusal("replica.ByCertificate has found no verified certificate",
@@ -76,6 +79,24 @@ func (c *Config) checkKeyOwner(ctx context.Context, caller metadata.MD) error {
 	// A service can add tokens long after its author has chosen certificates, or no names at all.
 	if len(metadata.ValueFromIncomingContext(ctx, wire.AuthorizationKey)) > 0 {
 		return errIgnoredToken
+	}
+	return nil
+}
+
+// checkCallersOfMetadata is checkKeyOwner for the handlers that are not ordinary. Those can tell
+// users apart only by the listed metadata, for example x-api-key. Their calls are ordered before
+// anyone knows whether they are retries, so the whole service is refused instead of a single call.
+func (s *Server) checkCallersOfMetadata() error {
+	acceptsKeysOfUnknownUsers := s.config.Principal != nil && s.config.Callers == UnstatedCallers
+	if !s.listsMetadata || !acceptsKeysOfUnknownUsers {
+		return nil
+	}
+	for m := range s.app.AllMethods() {
+		if !m.ReadOnly && !m.Ordinary && !m.IsStreaming() {
+			return errors.New("replica: handlers can tell users apart by the keys of WithIncomingMetadata, but the " +
+				"service has not said who its callers are, so a user with another's idempotency key would receive " +
+				"that user's reply; " + stateCallers)
+		}
 	}
 	return nil
 }
