@@ -35,7 +35,7 @@ const stateCallers = "give replica.WithPrincipal a function that returns the use
 // The refusals of checkKeyOwner.
 var (
 	errUnstatedCallers = keyRefusal("the service has not said who its callers are", stateCallers)
-	errUnnamedCaller = keyRefusal("the function of replica.WithPrincipal has not named its caller",
+	errUnnamedCaller   = keyRefusal("the function of replica.WithPrincipal has not named its caller",
 		"let the function return the user, or use replica.Anonymous if all callers may share their keys and replies")
 	errUncertifiedCaller = keyRefusal("replica.ByCertificate has found no verified certificate",
 		"call with a client certificate, or in a test without TLS give replica.WithPrincipal another function")
