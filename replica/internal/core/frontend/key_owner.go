@@ -88,7 +88,7 @@ func (c *Config) checkKeyOwner(ctx context.Context, caller metadata.MD) error {
 // anyone knows whether they are retries, so the whole service is refused instead of a single call.
 func (s *Server) checkCallersOfMetadata() error {
 	acceptsKeysOfUnknownUsers := s.config.Principal != nil && s.config.Callers == UnstatedCallers
-	if !s.listsMetadata || !acceptsKeysOfUnknownUsers {
+	if !s.config.ListsMetadata || !acceptsKeysOfUnknownUsers {
 		return nil
 	}
 	for m := range s.app.AllMethods() {
