@@ -274,8 +274,8 @@ func (m *Machine) UnfinishedStreams() (ids []orderstate.MessageID) {
 	return ids
 }
 
-// mayHaveRun reports whether the turn's timer or request has a mark. The result is the same on
-// every replica, and for the whole turn, so a deterministic handler may depend on it.
+// mayHaveRun reports whether the turn's timer or request has a mark. Every replica decides that
+// alike, and for the whole turn, so a deterministic handler may depend on it.
 func (t *Turn) mayHaveRun() bool {
 	hasMarkedRequest := t.protocol >= format.PendingWorkProtocol && wire.MayHaveRunOf(t.caller) != wire.FirstRun
 	return hasMarkedRequest || tables.MayHaveRun(t.timer) != wire.FirstRun
