@@ -165,6 +165,10 @@ func playUntilFailedSync(n int) (*pageCache, *journaltest.Workload) {
 	if j, err := openIn(cache, Sync); err == nil {
 		_ = errors.Join(workload.Play(j, 60), j.Close()) // the failed sync is expected
 	}
+
+	// Close does not wait for the goroutines of a failed journal, so one may still be in a sync.
+	cache.mu.Lock()
+	defer cache.mu.Unlock()
 	cache.failingSync = 0
 	return cache, workload
 }
