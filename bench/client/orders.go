@@ -25,11 +25,13 @@ type ordersClient struct {
 	deadline  time.Duration
 	customers uint64
 	placed    uint64
-	events    shop.Shop_WatchClient
+	read      uint64
+	events    shop.Shop_WatchClient // nil for PostgreSQL
+	checksum  atomic.Int64
 }
 
 // ordersClientMain is Main for the systems with the Shop service. Of a YCSBLoad, it uses the
-// records to fill and the limit of a window.
+// records to fill, the limit of a window, and Reads, which is 0 or 1.
 func ordersClientMain(s system.System, cfg clientConfig, in io.Reader, out io.Writer) error {
 	m := meter.New(cfg.delay)
 	conn, err := s.Dial(cfg.target, m)
@@ -42,15 +44,18 @@ func ordersClientMain(s system.System, cfg clientConfig, in io.Reader, out io.Wr
 	handle := func(ctx context.Context, cmd control.Command) (_ control.Event, err error) {
 		var r control.YCSBReport
 		began := time.Now()
-		switch cmd.Do {
-		case control.DoFill:
-			r.Writes, err = c.fill(ctx, cmd.YCSB.Records)
-		case control.DoLoad:
+		switch {
+		case cmd.Do == control.DoFill:
+			r.Writes, err = c.fill(ctx, cmd.YCSB.Records, s.Workload.Postgres)
+		case cmd.Do == control.DoLoad && cmd.YCSB.Reads > 0:
+			err = c.readAccounts(ctx, cmd.Callers, uint64(cmd.YCSB.Limit))
+		case cmd.Do == control.DoLoad:
 			r.Writes, err = cmd.YCSB.Limit, c.place(ctx, cmd.Callers, uint64(cmd.YCSB.Limit))
 		default:
 			err = process.Unknown(cmd)
 		}
-		r.Calls = r.Writes
+		r.Calls = cmd.YCSB.Limit
+		r.Checksum = c.checksum.Swap(0)
 		r.Elapsed = time.Since(began)
 		return control.Event{YCSB: &r}, err
 	}
@@ -77,7 +82,7 @@ func (c *ordersClient) callEach(
 }
 
 // fill creates the rows and subscribes, and returns the number of writing calls.
-func (c *ordersClient) fill(ctx context.Context, rows int) (calls int, err error) {
+func (c *ordersClient) fill(ctx context.Context, rows int, isPostgres bool) (calls int, err error) {
 	calls = rows / shop.RowsPerCustomer / customersPerLoad
 	c.customers = uint64(calls * customersPerLoad)
 	err = c.callEach(ctx, fillWorkers, uint64(calls), func(ctx context.Context, i uint64) error {
@@ -88,6 +93,10 @@ func (c *ordersClient) fill(ctx context.Context, rows int) (calls int, err error
 		return 0, err
 	}
 
+	if isPostgres {
+		_, err = c.shop.Load(ctx, new(shop.LoadRequest)) // see shop.Postgres.Load
+		return calls, err
+	}
 	c.events, err = c.shop.Watch(context.WithoutCancel(ctx), new(shop.WatchRequest))
 	return calls, err
 }
@@ -100,7 +109,8 @@ func (c *ordersClient) place(ctx context.Context, callers int, n uint64) error {
 	go func() { received <- c.receive(before+1, before+n) }()
 
 	err := c.callEach(ctx, callers, n, func(ctx context.Context, i uint64) error {
-		_, err := c.shop.Place(ctx, shop.NthRequest(before+i, c.customers))
+		receipt, err := c.shop.Place(ctx, shop.NthRequest(before+i, c.customers))
+		c.checksum.Add(receipt.GetTotal() + int64(receipt.GetOrder()))
 		return err
 	})
 	if err != nil {
@@ -109,8 +119,24 @@ func (c *ordersClient) place(ctx context.Context, callers int, n uint64) error {
 	return <-received
 }
 
+// readAccounts reads the accounts of n further customers.
+func (c *ordersClient) readAccounts(ctx context.Context, callers int, n uint64) error {
+	before := c.read
+	c.read += n
+	return c.callEach(ctx, callers, n, func(ctx context.Context, i uint64) error {
+		customer := shop.NthRequest(^(before + i), c.customers).GetCustomer()
+		statement, err := c.shop.Account(ctx, &shop.AccountRequest{Customer: customer})
+		sum := statement.GetCustomer().GetBalance()
+		for _, o := range statement.GetOrders() {
+			sum += o.GetTotal()
+		}
+		c.checksum.Add(sum)
+		return err
+	})
+}
+
 func (c *ordersClient) receive(first, last uint64) error {
-	for want := first; want <= last; want++ {
+	for want := first; want <= last && c.events != nil; want++ {
 		e, err := c.events.Recv()
 		if err != nil {
 			return err

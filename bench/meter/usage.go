@@ -2,9 +2,11 @@ package meter
 
 import (
 	"bytes"
+	"errors"
 	"fmt"
 	"os"
 	"runtime"
+	"strconv"
 	"strings"
 	"syscall"
 	"time"
@@ -43,8 +45,8 @@ func ReadUsage(m *Meter) (Usage, error) {
 	return u, m.addChildren(&u)
 }
 
-// Include adds the CPU time of another process to that of this one, in steps of 10 ms. It needs
-// Linux, and ReadUsage fails once that process has exited.
+// Include adds the CPU time of another process and of its children to that of this one, in steps of
+// 10 ms. It needs Linux, and ReadUsage fails once that process has exited.
 func (m *Meter) Include(pid int) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -54,30 +56,45 @@ func (m *Meter) Include(pid int) {
 func (m *Meter) addChildren(u *Usage) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	children, err := ReadCPU(m.children)
-	u.User += children.User
-	u.System += children.System
-	return err
+	for _, pid := range m.children {
+		if err := u.addProcess(strconv.Itoa(pid)); err != nil {
+			return err
+		}
+		children, err := os.ReadFile(fmt.Sprintf("/proc/%[1]d/task/%[1]d/children", pid))
+		if err != nil {
+			return err
+		}
+		for child := range strings.FieldsSeq(string(children)) {
+			_ = u.addProcess(child) // if it has just ended, its parent has its time in the next reading
+		}
+	}
+	return nil
 }
 
 // ReadCPU returns the total CPU time of other processes, in steps of 10 ms. It needs Linux.
-func ReadCPU(pids []int) (Usage, error) {
-	var u Usage
+func ReadCPU(pids []int) (u Usage, err error) {
 	for _, pid := range pids {
-		stat, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
-		if err != nil {
-			return Usage{}, err
-		}
-		// utime and stime are the 12th and 13th fields after the name, which may contain spaces.
-		fields := strings.Fields(string(stat[bytes.LastIndexByte(stat, ')')+1:]))
-		var user, system time.Duration
-		if _, err := fmt.Sscan(strings.Join(fields[min(11, len(fields)):], " "), &user, &system); err != nil {
-			return Usage{}, fmt.Errorf("read the CPU time of process %d: %w", pid, err)
-		}
-		u.User += user * time.Second / userHZ
-		u.System += system * time.Second / userHZ
+		err = errors.Join(err, u.addProcess(strconv.Itoa(pid)))
 	}
-	return u, nil
+	return u, err
+}
+
+// addProcess adds the CPU time of a process, and of its children that have ended.
+func (u *Usage) addProcess(pid string) error {
+	stat, err := os.ReadFile("/proc/" + pid + "/stat")
+	if err != nil {
+		return err
+	}
+	// The times begin at the 12th field after the name, which may contain spaces.
+	fields := strings.Fields(string(stat[bytes.LastIndexByte(stat, ')')+1:]))
+	times := strings.Join(fields[min(11, len(fields)):], " ")
+	var user, system, endedUser, endedSystem time.Duration
+	if _, err := fmt.Sscan(times, &user, &system, &endedUser, &endedSystem); err != nil {
+		return fmt.Errorf("read the CPU time of process %s: %w", pid, err)
+	}
+	u.User += (user + endedUser) * time.Second / userHZ
+	u.System += (system + endedSystem) * time.Second / userHZ
+	return nil
 }
 
 // Since returns the consumption between two readings.

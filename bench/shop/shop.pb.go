@@ -850,6 +850,102 @@ func (x *Event) GetTotal() int64 {
 	return 0
 }
 
+type AccountRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Customer      uint64                 `protobuf:"varint,1,opt,name=customer,proto3" json:"customer,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AccountRequest) Reset() {
+	*x = AccountRequest{}
+	mi := &file_shop_shop_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AccountRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AccountRequest) ProtoMessage() {}
+
+func (x *AccountRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_shop_shop_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AccountRequest.ProtoReflect.Descriptor instead.
+func (*AccountRequest) Descriptor() ([]byte, []int) {
+	return file_shop_shop_proto_rawDescGZIP(), []int{11}
+}
+
+func (x *AccountRequest) GetCustomer() uint64 {
+	if x != nil {
+		return x.Customer
+	}
+	return 0
+}
+
+type Statement struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Customer      *Customer              `protobuf:"bytes,1,opt,name=customer,proto3" json:"customer,omitempty"`
+	Orders        []*Order               `protobuf:"bytes,2,rep,name=orders,proto3" json:"orders,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Statement) Reset() {
+	*x = Statement{}
+	mi := &file_shop_shop_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Statement) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Statement) ProtoMessage() {}
+
+func (x *Statement) ProtoReflect() protoreflect.Message {
+	mi := &file_shop_shop_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Statement.ProtoReflect.Descriptor instead.
+func (*Statement) Descriptor() ([]byte, []int) {
+	return file_shop_shop_proto_rawDescGZIP(), []int{12}
+}
+
+func (x *Statement) GetCustomer() *Customer {
+	if x != nil {
+		return x.Customer
+	}
+	return nil
+}
+
+func (x *Statement) GetOrders() []*Order {
+	if x != nil {
+		return x.Orders
+	}
+	return nil
+}
+
 var File_shop_shop_proto protoreflect.FileDescriptor
 
 const file_shop_shop_proto_rawDesc = "" +
@@ -920,9 +1016,15 @@ const file_shop_shop_proto_rawDesc = "" +
 	"\x06number\x18\x01 \x01(\x04R\x06number\x12\x1a\n" +
 	"\bcustomer\x18\x02 \x01(\x04R\bcustomer\x12\x14\n" +
 	"\x05order\x18\x03 \x01(\x04R\x05order\x12\x14\n" +
-	"\x05total\x18\x04 \x01(\x03R\x05total2\xf3\x01\n" +
+	"\x05total\x18\x04 \x01(\x03R\x05total\",\n" +
+	"\x0eAccountRequest\x12\x1a\n" +
+	"\bcustomer\x18\x01 \x01(\x04R\bcustomer\"~\n" +
+	"\tStatement\x12;\n" +
+	"\bcustomer\x18\x01 \x01(\v2\x1f.understudy.bench.shop.CustomerR\bcustomer\x124\n" +
+	"\x06orders\x18\x02 \x03(\v2\x1c.understudy.bench.shop.OrderR\x06orders2\xcc\x02\n" +
 	"\x04Shop\x12L\n" +
-	"\x05Place\x12#.understudy.bench.shop.PlaceRequest\x1a\x1e.understudy.bench.shop.Receipt\x12J\n" +
+	"\x05Place\x12#.understudy.bench.shop.PlaceRequest\x1a\x1e.understudy.bench.shop.Receipt\x12W\n" +
+	"\aAccount\x12%.understudy.bench.shop.AccountRequest\x1a .understudy.bench.shop.Statement\"\x03\x90\x02\x01\x12J\n" +
 	"\x04Load\x12\".understudy.bench.shop.LoadRequest\x1a\x1e.understudy.bench.shop.Receipt\x12Q\n" +
 	"\x05Watch\x12#.understudy.bench.shop.WatchRequest\x1a\x1c.understudy.bench.shop.Event\"\x03\x90\x02\x010\x01B1Z/github.com/understudy-rpc/understudy/bench/shopb\x06proto3"
 
@@ -938,35 +1040,41 @@ func file_shop_shop_proto_rawDescGZIP() []byte {
 	return file_shop_shop_proto_rawDescData
 }
 
-var file_shop_shop_proto_msgTypes = make([]protoimpl.MessageInfo, 11)
+var file_shop_shop_proto_msgTypes = make([]protoimpl.MessageInfo, 13)
 var file_shop_shop_proto_goTypes = []any{
-	(*PlaceRequest)(nil), // 0: understudy.bench.shop.PlaceRequest
-	(*Receipt)(nil),      // 1: understudy.bench.shop.Receipt
-	(*LoadRequest)(nil),  // 2: understudy.bench.shop.LoadRequest
-	(*WatchRequest)(nil), // 3: understudy.bench.shop.WatchRequest
-	(*Address)(nil),      // 4: understudy.bench.shop.Address
-	(*Customer)(nil),     // 5: understudy.bench.shop.Customer
-	(*Item)(nil),         // 6: understudy.bench.shop.Item
-	(*Terms)(nil),        // 7: understudy.bench.shop.Terms
-	(*Line)(nil),         // 8: understudy.bench.shop.Line
-	(*Order)(nil),        // 9: understudy.bench.shop.Order
-	(*Event)(nil),        // 10: understudy.bench.shop.Event
+	(*PlaceRequest)(nil),   // 0: understudy.bench.shop.PlaceRequest
+	(*Receipt)(nil),        // 1: understudy.bench.shop.Receipt
+	(*LoadRequest)(nil),    // 2: understudy.bench.shop.LoadRequest
+	(*WatchRequest)(nil),   // 3: understudy.bench.shop.WatchRequest
+	(*Address)(nil),        // 4: understudy.bench.shop.Address
+	(*Customer)(nil),       // 5: understudy.bench.shop.Customer
+	(*Item)(nil),           // 6: understudy.bench.shop.Item
+	(*Terms)(nil),          // 7: understudy.bench.shop.Terms
+	(*Line)(nil),           // 8: understudy.bench.shop.Line
+	(*Order)(nil),          // 9: understudy.bench.shop.Order
+	(*Event)(nil),          // 10: understudy.bench.shop.Event
+	(*AccountRequest)(nil), // 11: understudy.bench.shop.AccountRequest
+	(*Statement)(nil),      // 12: understudy.bench.shop.Statement
 }
 var file_shop_shop_proto_depIdxs = []int32{
 	4,  // 0: understudy.bench.shop.Customer.address:type_name -> understudy.bench.shop.Address
 	4,  // 1: understudy.bench.shop.Order.ship_to:type_name -> understudy.bench.shop.Address
 	8,  // 2: understudy.bench.shop.Order.lines:type_name -> understudy.bench.shop.Line
-	0,  // 3: understudy.bench.shop.Shop.Place:input_type -> understudy.bench.shop.PlaceRequest
-	2,  // 4: understudy.bench.shop.Shop.Load:input_type -> understudy.bench.shop.LoadRequest
-	3,  // 5: understudy.bench.shop.Shop.Watch:input_type -> understudy.bench.shop.WatchRequest
-	1,  // 6: understudy.bench.shop.Shop.Place:output_type -> understudy.bench.shop.Receipt
-	1,  // 7: understudy.bench.shop.Shop.Load:output_type -> understudy.bench.shop.Receipt
-	10, // 8: understudy.bench.shop.Shop.Watch:output_type -> understudy.bench.shop.Event
-	6,  // [6:9] is the sub-list for method output_type
-	3,  // [3:6] is the sub-list for method input_type
-	3,  // [3:3] is the sub-list for extension type_name
-	3,  // [3:3] is the sub-list for extension extendee
-	0,  // [0:3] is the sub-list for field type_name
+	5,  // 3: understudy.bench.shop.Statement.customer:type_name -> understudy.bench.shop.Customer
+	9,  // 4: understudy.bench.shop.Statement.orders:type_name -> understudy.bench.shop.Order
+	0,  // 5: understudy.bench.shop.Shop.Place:input_type -> understudy.bench.shop.PlaceRequest
+	11, // 6: understudy.bench.shop.Shop.Account:input_type -> understudy.bench.shop.AccountRequest
+	2,  // 7: understudy.bench.shop.Shop.Load:input_type -> understudy.bench.shop.LoadRequest
+	3,  // 8: understudy.bench.shop.Shop.Watch:input_type -> understudy.bench.shop.WatchRequest
+	1,  // 9: understudy.bench.shop.Shop.Place:output_type -> understudy.bench.shop.Receipt
+	12, // 10: understudy.bench.shop.Shop.Account:output_type -> understudy.bench.shop.Statement
+	1,  // 11: understudy.bench.shop.Shop.Load:output_type -> understudy.bench.shop.Receipt
+	10, // 12: understudy.bench.shop.Shop.Watch:output_type -> understudy.bench.shop.Event
+	9,  // [9:13] is the sub-list for method output_type
+	5,  // [5:9] is the sub-list for method input_type
+	5,  // [5:5] is the sub-list for extension type_name
+	5,  // [5:5] is the sub-list for extension extendee
+	0,  // [0:5] is the sub-list for field type_name
 }
 
 func init() { file_shop_shop_proto_init() }
@@ -980,7 +1088,7 @@ func file_shop_shop_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_shop_shop_proto_rawDesc), len(file_shop_shop_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   11,
+			NumMessages:   13,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

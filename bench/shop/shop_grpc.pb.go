@@ -19,9 +19,10 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Shop_Place_FullMethodName = "/understudy.bench.shop.Shop/Place"
-	Shop_Load_FullMethodName  = "/understudy.bench.shop.Shop/Load"
-	Shop_Watch_FullMethodName = "/understudy.bench.shop.Shop/Watch"
+	Shop_Place_FullMethodName   = "/understudy.bench.shop.Shop/Place"
+	Shop_Account_FullMethodName = "/understudy.bench.shop.Shop/Account"
+	Shop_Load_FullMethodName    = "/understudy.bench.shop.Shop/Load"
+	Shop_Watch_FullMethodName   = "/understudy.bench.shop.Shop/Watch"
 )
 
 // ShopClient is the client API for Shop service.
@@ -32,6 +33,8 @@ const (
 type ShopClient interface {
 	// Place reads five rows, scans five through an index, writes three, and appends an event.
 	Place(ctx context.Context, in *PlaceRequest, opts ...grpc.CallOption) (*Receipt, error)
+	// Account reads a customer, and its five newest orders through an index.
+	Account(ctx context.Context, in *AccountRequest, opts ...grpc.CallOption) (*Statement, error)
 	// Load creates the initial rows of the customers in a range.
 	Load(ctx context.Context, in *LoadRequest, opts ...grpc.CallOption) (*Receipt, error)
 	// Watch sends each event.
@@ -50,6 +53,16 @@ func (c *shopClient) Place(ctx context.Context, in *PlaceRequest, opts ...grpc.C
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(Receipt)
 	err := c.cc.Invoke(ctx, Shop_Place_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *shopClient) Account(ctx context.Context, in *AccountRequest, opts ...grpc.CallOption) (*Statement, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(Statement)
+	err := c.cc.Invoke(ctx, Shop_Account_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -93,6 +106,8 @@ type Shop_WatchClient = grpc.ServerStreamingClient[Event]
 type ShopServer interface {
 	// Place reads five rows, scans five through an index, writes three, and appends an event.
 	Place(context.Context, *PlaceRequest) (*Receipt, error)
+	// Account reads a customer, and its five newest orders through an index.
+	Account(context.Context, *AccountRequest) (*Statement, error)
 	// Load creates the initial rows of the customers in a range.
 	Load(context.Context, *LoadRequest) (*Receipt, error)
 	// Watch sends each event.
@@ -109,6 +124,9 @@ type UnimplementedShopServer struct{}
 
 func (UnimplementedShopServer) Place(context.Context, *PlaceRequest) (*Receipt, error) {
 	return nil, status.Error(codes.Unimplemented, "method Place not implemented")
+}
+func (UnimplementedShopServer) Account(context.Context, *AccountRequest) (*Statement, error) {
+	return nil, status.Error(codes.Unimplemented, "method Account not implemented")
 }
 func (UnimplementedShopServer) Load(context.Context, *LoadRequest) (*Receipt, error) {
 	return nil, status.Error(codes.Unimplemented, "method Load not implemented")
@@ -155,6 +173,24 @@ func _Shop_Place_Handler(srv interface{}, ctx context.Context, dec func(interfac
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Shop_Account_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(AccountRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ShopServer).Account(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Shop_Account_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ShopServer).Account(ctx, req.(*AccountRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Shop_Load_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(LoadRequest)
 	if err := dec(in); err != nil {
@@ -194,6 +230,10 @@ var Shop_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Place",
 			Handler:    _Shop_Place_Handler,
+		},
+		{
+			MethodName: "Account",
+			Handler:    _Shop_Account_Handler,
 		},
 		{
 			MethodName: "Load",

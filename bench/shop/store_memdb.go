@@ -16,7 +16,7 @@ type memStore struct {
 	tx *memdb.Txn
 }
 
-// must panics on an error of go-memdb, which only a wrong schema can cause.
+// must panics on an error that only a wrong schema can cause.
 func must[T any](v T, err error) T {
 	if err != nil {
 		panic(err)

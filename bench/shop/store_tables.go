@@ -40,6 +40,19 @@ func (s Service) Place(ctx context.Context, r *PlaceRequest) (*Receipt, error) {
 	return place(tableStore{ctx}, r), nil
 }
 
+// Account implements ShopServer.
+func (Service) Account(ctx context.Context, r *AccountRequest) (*Statement, error) {
+	s := tableStore{ctx}
+	statement := &Statement{Customer: s.customer(r.GetCustomer())}
+	for o := range s.newestOrders(r.GetCustomer()) {
+		statement.Orders = append(statement.Orders, o)
+		if len(statement.Orders) == scannedOrders {
+			break
+		}
+	}
+	return statement, nil
+}
+
 // Load implements ShopServer.
 func (s Service) Load(ctx context.Context, r *LoadRequest) (*Receipt, error) {
 	s.OnWrite()

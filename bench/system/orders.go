@@ -17,6 +17,10 @@ import (
 var ordersSystems = []System{
 	withWorkload(mainSystem("orders", deployment{journal: true}), Workload{Shop: true}),
 	withWorkload(mainSystem("orders-ordinary", deployment{journal: true}), Workload{Shop: true, Ordinary: true}),
+	withWorkload(mainSystem("orders-stock", deployment{journal: true, stock: true, windows: true}),
+		Workload{Shop: true, Ordinary: true}),
+	postgresSystem("orders-postgres", false),
+	postgresSystem("orders-postgres-sql", true),
 	withWorkload(productionRaft("orders-raft-memdb", startHashicorpOnDisk), Workload{Shop: true, hasMemDB: true}),
 	withWorkload(productionRaft("orders-raft-maps", startHashicorpOnDisk), Workload{Shop: true}),
 }

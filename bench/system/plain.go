@@ -26,6 +26,12 @@ var staticWindows = []grpc.ServerOption{
 	grpc.StaticConnWindowSize(wire.ConnWindow),
 }
 
+// staticDialWindows is staticWindows for a client.
+var staticDialWindows = []grpc.DialOption{
+	grpc.WithStaticStreamWindowSize(wire.StreamWindow),
+	grpc.WithStaticConnWindowSize(wire.ConnWindow),
+}
+
 // newWindows returns a plain gRPC server with staticWindows.
 func newWindows(_ serverConfig, app *adder, _ *meter.Meter) (server, error) {
 	return servePlain(app, staticWindows...)
@@ -47,8 +53,7 @@ func (p plain) status() control.GroupStatus { return control.GroupStatus{IsLeade
 func dialPlain(cfg Target, m *meter.Meter) (*grpc.ClientConn, error) { return dialServer(cfg, m) }
 
 func dialWindows(cfg Target, m *meter.Meter) (*grpc.ClientConn, error) {
-	return dialServer(cfg, m, grpc.WithStaticStreamWindowSize(wire.StreamWindow),
-		grpc.WithStaticConnWindowSize(wire.ConnWindow))
+	return dialServer(cfg, m, staticDialWindows...)
 }
 
 func dialServer(cfg Target, m *meter.Meter, opts ...grpc.DialOption) (*grpc.ClientConn, error) {

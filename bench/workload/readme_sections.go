@@ -220,7 +220,7 @@ func formatOrdinary(all *figures) string {
 func formatOrders(all *figures) string {
 	rows := [][]string{{"CPU per call in µs", "All processes", "Primary", "Each backup",
 		"Calls per second; higher is better"}}
-	for _, s := range ordersSystems {
+	for _, s := range raftSystems {
 		row := []string{s.title}
 		for _, quantity := range []string{"cpu_us", "primary_cpu_us", "backup_cpu_us", "calls_per_s"} {
 			row = append(row, all.rounded(ordersFigure(s.name, quantity)))

@@ -27,12 +27,24 @@ const (
 // A Server is one PostgreSQL server on a loopback address. It requires no password.
 type Server struct {
 	bin, dir, port string
+	settings       []string
 	proc           *process.Process
 }
 
 // Start creates a database in dir, and waits until it accepts queries. The working directory must
-// be in a module that requires Understudy.
-func Start(ctx context.Context, dir string) (*Server, error) {
+// be in a module that requires Understudy. Each setting has the form --name=value.
+func Start(ctx context.Context, dir string, settings ...string) (*Server, error) {
+	return create(ctx, dir, settings, "initdb", "-U", "postgres", "-A", "trust", "-E", "UTF8", "--no-locale")
+}
+
+// StartStandby copies s to dir, and waits until the copy accepts queries. It has the settings of s,
+// and follows its log.
+func (s *Server) StartStandby(ctx context.Context, dir string) (*Server, error) {
+	return create(ctx, dir, s.settings, "pg_basebackup", "--write-recovery-conf", "--checkpoint=fast", "-d", s.URL())
+}
+
+// create fills dir with one of PostgreSQL's programs, and starts a server on it.
+func create(ctx context.Context, dir string, settings []string, program string, args ...string) (*Server, error) {
 	bin, err := install(ctx)
 	if err != nil {
 		return nil, err
@@ -42,10 +54,9 @@ func Start(ctx context.Context, dir string) (*Server, error) {
 		return nil, err
 	}
 
-	s := &Server{bin: bin, dir: dir}
+	s := &Server{bin: bin, dir: dir, settings: settings}
 	_, s.port, _ = strings.Cut(addr, ":")
-	_, err = output(ctx, s.command("initdb", "-D", dir, "-U", "postgres", "-A", "trust", "-E", "UTF8",
-		"--no-locale", "--no-sync")...)
+	_, err = output(ctx, s.command(program, append(args, "-D", dir, "--no-sync")...)...)
 	if err != nil {
 		return nil, err
 	}
@@ -83,6 +94,7 @@ func withoutRoot(line []string) []string {
 
 func (s *Server) start(ctx context.Context) (err error) {
 	line := s.command("postgres", "-D", s.dir, "-h", "127.0.0.1", "-p", s.port, "-k", "")
+	line = append(line, s.settings...)
 	if s.proc, err = process.Start(process.Spec{Name: "postgres", Program: line[0], Args: line[1:]}); err != nil {
 		return err
 	}
@@ -97,6 +109,9 @@ func (s *Server) start(ctx context.Context) (err error) {
 	}
 	return nil
 }
+
+// PID returns the ID of the server's first process, which is the parent of all others.
+func (s *Server) PID() int { return s.proc.PID() }
 
 // URL returns the location of the database.
 func (s *Server) URL() string { return urlOf(s.port) }
