@@ -17,7 +17,7 @@ func (s *server) Status(ctx context.Context, req *pb.StatusRequest) (*pb.StatusR
 	if err := s.checkGroup(req.GetGroup()); err != nil {
 		return nil, err
 	}
-	s.node.RefreshWriteProbe(ctx)
+	s.node.RefreshWriteProbe(ctx) // so that the status shows whether etcd accepts writes now
 	resp := &pb.StatusResponse{Replica: new(pb.ReplicaStatus), Record: encodeRecord(s.node.Record())}
 	protostruct.Encode(resp.Replica, s.status())
 	return resp, nil

@@ -123,8 +123,9 @@ func (s *Sender) Call(
 		return res, interrupted.error
 	}
 
-	// A lost group may have made the call, so the error must not invite a retry or a refund. A read
-	// is exempt, or a callee's outage would make its timer a dead letter.
+	// If the handler may have made the call before a loss of data, the error must not suggest that
+	// the call had no effect, or the handler might retry it or pay a refund. A read is exempt, or a
+	// callee's outage would turn the calling timer into a dead letter.
 	mayHaveRun := info.MayHaveRun || s.cfg.Recovering
 	if mayHaveRun && !e.Call.IsReadOnly() {
 		return s.withhold(id, e, "err", err), nil
@@ -135,8 +136,9 @@ func (s *Sender) Call(
 	return res, nil
 }
 
-// withhold returns the result of a call that a lost group may have made. It logs the call with the
-// additional attributes attrs, because the handler's caller may be gone.
+// withhold returns the error result for a call that is not sent, because the group may have made it
+// before a loss of data. It logs a warning with the additional attributes attrs, because the
+// handler's caller may be gone, and nobody else would learn of the call.
 func (s *Sender) withhold(id CallID, e *turn.Effect, attrs ...any) turn.EffectResult {
 	attrs = append([]any{"target", e.Call.Callee().Name(), "method", e.Label, "order_num", id.Turn}, attrs...)
 	s.log.Warn("not sending a nested call that the replaced group may have made", attrs...)
@@ -210,7 +212,8 @@ func (s *Sender) Plan(ctx context.Context, call turn.NestedCall, info turn.Effec
 	return plan, nil
 }
 
-// sendTicketed sends a handler's call to another group. g has the ticket of an earlier primary, or
+// sendTicketed sends a handler's writing call to another group under a logged sequence number (a
+// ticket), by which the callee recognizes a repetition. g has the ticket of an earlier primary, or
 // is empty. sendTicketed retries with a new ticket, perhaps at another shard, only if the callee is
 // certain never to execute the call under the old one (NotExecuted).
 func (s *Sender) sendTicketed(

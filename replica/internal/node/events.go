@@ -25,9 +25,10 @@ func creationEvent(g election.Group, old uint64) *pb.Event {
 // handover records the epoch's first order number in the store.
 func (e electionResult) isHandover() bool { return e.View.FirstOrderNum != 0 }
 
-// event describes the change of the primary. A primary that hands over because it stops also leaves
-// the in-sync set.
+// event returns the entry for the group's timeline that describes an election: a reattachment, a
+// restart, a failover or a handover.
 func (e electionResult) event(succeedsSlowPrimary bool) *pb.Event {
+	// A primary succeeds itself only after understudyctl reattach, to hold back the pending work.
 	if e.Former == e.View.Primary {
 		return &pb.Event{Kind: member.EventReattach, Reason: "the group's pending work is held back"}
 	}
@@ -42,7 +43,7 @@ func (e electionResult) event(succeedsSlowPrimary bool) *pb.Event {
 	switch {
 	case succeedsSlowPrimary:
 		reason = "the primary was slow"
-	case !e.View.IsInSync(e.Former):
+	case !e.View.IsInSync(e.Former): // a primary that hands over because it stops also leaves that set
 		reason = "the primary was shut down"
 	}
 	return &pb.Event{Kind: member.EventHandover, From: e.Former.Name, Reason: reason}

@@ -102,11 +102,12 @@ func (r *reattachment) run(ctx context.Context) error {
 	return nil
 }
 
-// mayHaveServedAlone reports whether the replicas named in without may have sent calls or run tasks
-// that the others do not know of. members are those that the old store could elect.
+// mayHaveServedAlone reports whether a replica that the operator has declared stopped (without) is
+// among the members that the old etcd could elect. It may then have served as the primary, and have
+// sent calls or run tasks that the others do not know of.
 //
-// One member suffices whatever the floor, because an operator may have lowered that in the old
-// store, after the remaining replicas last read it.
+// One such member suffices, whatever the minimum number of in-sync replicas is. An operator may
+// have lowered that in the old etcd, after the remaining replicas last read it.
 func mayHaveServedAlone(without []string, members []election.Member) bool {
 	return slices.ContainsFunc(members, func(m election.Member) bool { return slices.Contains(without, m.Name) })
 }

@@ -53,8 +53,9 @@ func (in *incarnation) writeProbeLoop() {
 		return
 	}
 
-	// After a failed probe nobody can request the next one, or each status would be slow throughout
-	// an outage.
+	// While the store is writable, probe it rarely, or when a status request asks for that. After a
+	// failure, probe it often, but not on request, or each status would be slow throughout an
+	// outage.
 	isWritable := in.probeWhenDue(store, minWriteProbeInterval)
 	for in.pause(minWriteProbeInterval) == nil {
 		if isWritable {
@@ -65,7 +66,8 @@ func (in *incarnation) writeProbeLoop() {
 	}
 }
 
-// probeWhenDue calls probeStore after delay, or as soon as RefreshWriteProbe asks for it.
+// probeWhenDue calls probeStore after delay, or as soon as RefreshWriteProbe asks for it. For that
+// it publishes in.dueProbe, whose request ends the wait, and whose done is closed after the probe.
 func (in *incarnation) probeWhenDue(store writeProber, delay time.Duration) (isWritable bool) {
 	wait, request := context.WithTimeout(in.ctx, delay)
 	defer request()

@@ -9,7 +9,7 @@ type Overdue struct {
 	due    int        // the number of the others
 }
 
-// NewOverdue returns a count without timers.
+// NewOverdue returns an Overdue without timers.
 func NewOverdue() *Overdue { return &Overdue{future: NewTree(IsEarlier)} }
 
 // Apply records the change of a timer's row.

@@ -136,7 +136,8 @@ func (t *Turn) startEffects(l *leader) {
 			continue
 		}
 
-		// The effect may have been performed already: in an earlier epoch, or before a loss.
+		// Tell the effect whether it may have been performed already: by the primary of an earlier
+		// epoch, or in entries that a forced recovery or a restore has lost (MayHaveRun).
 		a := attempt{t: t, p: p, leader: l, first: t.effects.resultBytes == 0, execution: t.currentExecution()}
 		a.mayHaveRun = t.mayHaveRunAtPrimary()
 		a.info.MayHaveRun = a.mayHaveRun.IncludesCalls()
@@ -243,20 +244,25 @@ func (a attempt) freeQuota() int {
 	return a.quota - int(a.t.m.resultBytes.Load())
 }
 
-// perform calls the effect's function. It returns nil if the next primary must continue.
+// perform carries out the side effect or the call to another group, and returns the result to log.
+// It returns nil if ctx or the primary's epoch has ended, so that the next primary must continue.
 func (a attempt) perform(ctx context.Context) *pb.EffectResult {
 	a.info.ID = a.t.effectID(a.p)
 	if a.p.Call == nil {
 		return resultToProto(a.p.Do(ctx, a.info))
 	}
 
-	// A nested call goes through the sender, which logs its ticket if it needs one.
+	// A call to another group goes through the sender. That first logs the call's sequence number
+	// (its ticket) if the callee needs it to recognize a repetition.
 	id := nested.CallID{Turn: uint64(a.t.entry.OrderNum), Effect: uint64(a.p.number)}
 	a.info.Track = a.t.m.tracker(&a.t.lock)
 	res, err := a.leader.sender.Call(ctx, id, a.p.step, a.p.Effect, a.info)
 	if err != nil {
 		return nil
 	}
+
+	// A one-way call is not sent here, and the result holds its row for the outbox. If the handler
+	// may have made the call before a loss of data, the row becomes a dead letter.
 	if res.OneWay {
 		res.Message = a.t.m.holdBack(a.mayHaveRun, res.Message)
 	}

@@ -22,7 +22,9 @@ type goroutines struct {
 // InCoroutine implements turn.Effects. Every goroutine may perform side effects.
 func (*goroutines) InCoroutine() bool { return true }
 
-// spawn is like turn.Effects.Spawn.
+// spawn implements understudy.Go. It runs f in a new goroutine, and returns a function that waits
+// for f to return. A panic of f is stored in g.panicked, where it fails the call and not the
+// process. env is the environment of the handler.
 func (g *goroutines) spawn(app *App, env *turn.Turn, f func()) (wait func()) {
 	done := make(chan struct{})
 	g.mu.Lock()
@@ -42,7 +44,7 @@ func (g *goroutines) spawn(app *App, env *turn.Turn, f func()) (wait func()) {
 	return func() { <-done }
 }
 
-// awaitSpawned waits for the functions, including those that they spawn meanwhile.
+// awaitSpawned waits for all functions passed to spawn, including those that they spawn meanwhile.
 func (g *goroutines) awaitSpawned() {
 	for {
 		g.mu.Lock()

@@ -34,7 +34,8 @@ func (l *lateUses) all() map[string]int64 {
 	return maps.Clone(l.counts)
 }
 
-// ReportLateUse implements tables.LateUseReporter.
+// ReportLateUse implements tables.LateUseReporter. It counts and logs a late use by a goroutine of
+// the named handler.
 func (a *App) ReportLateUse(handler string) {
 	a.lateUses.add(handler)
 	a.logThrottled(slog.LevelError, "a goroutine has used the state after its handler had returned; it reads "+
@@ -42,8 +43,9 @@ func (a *App) ReportLateUse(handler string) {
 		"method", handler, "stack", currentStack())
 }
 
-// putCall adds a one-way call to a transaction that goroutines share. It returns an error unless
-// the call will commit with the handler's other writes.
+// putCall adds the outbox row of a one-way call to a transaction that goroutines share. It returns
+// an error unless the call will commit with the handler's other writes. A goroutine that has
+// outlived its handler would otherwise believe that its call will be sent.
 func putCall(tx *tables.Tx, call tables.Row) error {
 	tx.Lock() // or the commit could come between the write and the check
 	defer tx.Unlock()

@@ -87,10 +87,13 @@ func (m *Machine) MarkUnfinished() {
 	m.discarded.record.Store(numbering.Merge(m.Discarded(), &pb.Discarded{UnfinishedUpTo: uint64(m.Executed())}))
 }
 
-// MarkPendingWork is like BootstrapRows for a primary that does not serve yet, after a forced
-// recovery or a promotion. It logs the marks, and does not wait for the parked turns.
+// MarkPendingWork applies the rule at the top of this file after a forced recovery or a promotion.
+// The new primary calls it before it serves. Unlike BootstrapRows, it logs the marks, so that the
+// backups get them too. It does not wait for the handlers that are parked in a side effect.
 func (m *Machine) MarkPendingWork(ctx context.Context, loss Loss) error {
-	// This mark covers every open call and aborts every stream, so a promotion avoids it if it can.
+	// Mark the unfinished calls and streams, whose handlers may have continued in the lost history.
+	// The mark covers all of them and aborts every stream, so a promotion sets it only if one of
+	// the doubtful entries has an unfinished call.
 	mayHaveEnded := !loss.IsPromotion || m.hasOpenTurn(loss.Entries)
 	if mayHaveEnded && loss.Protocol >= format.PendingWorkProtocol {
 		if err := m.MergeDiscarded(ctx, &pb.Discarded{UnfinishedUpTo: uint64(m.Executed())}); err != nil {
@@ -98,6 +101,7 @@ func (m *Machine) MarkPendingWork(ctx context.Context, loss Loss) error {
 		}
 	}
 
+	// flush logs the changes that update has collected, as one entry.
 	update := new(pb.CallerUpdate)
 	flush := func() (err error) {
 		if proto.Size(update) > 0 {
@@ -107,8 +111,9 @@ func (m *Machine) MarkPendingWork(ctx context.Context, loss Loss) error {
 		return err
 	}
 
-	// A lost entry may have issued tickets. A new call that reused the number of one would receive
-	// that call's reply, and would never be executed.
+	// A lost entry may have issued tickets, the sequence numbers of calls in a session with their
+	// callee. A new call that reused such a number would receive the reply of the old one, and
+	// would never be executed. So retire all sessions.
 	if !loss.IsPromotion {
 		update.Retired = m.caller.ActiveSessions()
 	}
@@ -119,7 +124,8 @@ func (m *Machine) MarkPendingWork(ctx context.Context, loss Loss) error {
 		return err
 	}
 
-	// A parked turn has read the row of its timer. A joiner would read it again, and diverge.
+	// Leave the row of a timer whose handler is parked, because that handler has read it already. A
+	// replica that joins would run the handler again on the marked row, and diverge.
 	firing := m.firingTimers()
 	for row := range m.markedRows(loss) {
 		if firing[[2]string{row.Table, row.Key}] {
@@ -159,6 +165,7 @@ func (m *Machine) markedRows(loss Loss) iter.Seq[tables.Row] {
 
 	return func(yield func(tables.Row) bool) {
 		for row := range m.rows.All(isWork) {
+			// A promotion loses no entry, so only the work of the doubtful entries can run twice.
 			if loss.IsPromotion && !m.mayHaveOtherKey(row, loss.Entries) {
 				continue
 			}
@@ -176,16 +183,20 @@ func (m *Machine) markedRows(loss Loss) iter.Seq[tables.Row] {
 	}
 }
 
-// markCall returns the value of a row of the outbox after a loss. The call becomes a dead letter
-// unless it has a ticket, or its receiver has lost its effect too.
+// markCall returns the value of an outbox row, which holds a one-way call, after a loss. The call
+// becomes a dead letter unless resending it is safe: it has a ticket, by which the callee
+// recognizes it, or the callee is this group, and has lost the call's effect too.
 func (m *Machine) markCall(row tables.Row, loss Loss) []byte {
 	if !m.app.IsOwnService(nested.DecodeCall(row.Value).GetTarget()) {
 		return m.caller.MarkMayHaveRun(row, false)
 	}
 
-	// A shard cannot know what the other shards have lost; see mover.Mover.Adopt. A promotion keeps
-	// the entries in which the group has executed the call under another key.
+	// The call is to the own service, which may still have its effect in two cases. A shard cannot
+	// know what the other shards have lost; see mover.Mover.Adopt. And a promotion keeps all
+	// entries, also one in which the group has executed the call under another key.
 	mayKeepEffect := m.app.owned() != nil || loss.IsPromotion
+
+	// The call's handler gets a mark, because it may have made calls of its own.
 	mark := wire.ForeignCallsMayHaveRun
 	if mayKeepEffect {
 		mark = wire.AllCallsMayHaveRun
@@ -235,8 +246,10 @@ func (t *Turn) continuesAfterLoss() bool {
 	return t.m.wasUnfinished(t.entry.OrderNum) && !t.m.wasUnfinished(t.step.orderNum)
 }
 
-// noteOutsideResult records that the handler has received the result of a side effect or a call. A
-// lost run may have received another, and so have given its tasks other keys.
+// noteOutsideResult records that the handler has received the result of a side effect or a call.
+// Even a deterministic handler can then invent the key of a task. For example, it derives the key
+// from a payment ID, and its lost run has received another ID. Its tasks are therefore held back
+// after a loss.
 func (t *Turn) noteOutsideResult(env *turn.Turn) {
 	if env.Protocol >= format.PendingWorkProtocol {
 		env.MayInventKeys = true
@@ -244,9 +257,11 @@ func (t *Turn) noteOutsideResult(env *turn.Turn) {
 	}
 }
 
-// holdBackEarlierCalls applies a forced recovery to the one-way calls that the turn had made before
-// it. They were in no committed row then, so MarkPendingWork has missed them. A restore marks its
-// rows only after the turns have ended.
+// holdBackEarlierCalls runs when a handler has returned. If a forced recovery has occurred while
+// the handler was parked, it turns the one-way calls that the handler had made before into dead
+// letters. They were in no committed row then, so MarkPendingWork has missed them.
+//
+// A restore needs no such step, because it marks its rows only after all handlers have returned.
 func (t *Turn) holdBackEarlierCalls() {
 	hasCalls := t.effects != nil && t.env.Tx != nil && t.reply.Status == nil
 	if !hasCalls || !t.continuesAfterLoss() || t.m.discarded.isRestore.Load() {
@@ -282,8 +297,9 @@ func (t *Turn) mayHaveRun() bool {
 }
 
 // mayHaveRunAtPrimary returns which work of the turn's handler must wait for an operator. Unlike
-// mayHaveRun, it also covers a turn that was open at a loss. A forced recovery can thus change the
-// result while the turn is parked, and only the primary may act on it.
+// mayHaveRun, it also covers a handler that was unfinished at a loss. A forced recovery can thus
+// change the result while the handler is parked. Replicas would see that change at different points
+// of the handler, so only the primary may act on it.
 func (t *Turn) mayHaveRunAtPrimary() wire.MayHaveRun {
 	began := t.entry.OrderNum
 	if t.stream != nil {

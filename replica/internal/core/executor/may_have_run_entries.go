@@ -26,11 +26,12 @@ type MayHaveRunEntries struct {
 
 // hasTurn reports whether the entries begin or continue the turn that began at entry k.
 func (e MayHaveRunEntries) hasTurn(k orderstate.OrderNum) bool {
-	return e.turns[k] || (e.from != 0 && k >= e.from)
+	isInRange := e.from != 0 && k >= e.from
+	return e.turns[k] || isInRange
 }
 
-// UnstableAfter describes the entries of h that follow stable. A lost history may have others in
-// their place.
+// UnstableAfter describes the entries of h that follow stable, the last entry that all in-sync
+// replicas are known to have. The lost replicas may have had other entries in their place.
 func UnstableAfter(h *orderstate.History, stable orderstate.OrderNum) MayHaveRunEntries {
 	e := MayHaveRunEntries{turns: map[orderstate.OrderNum]bool{}}
 	for _, o := range h.Above(stable) {
@@ -40,8 +41,9 @@ func UnstableAfter(h *orderstate.History, stable orderstate.OrderNum) MayHaveRun
 			continue
 		}
 
-		// A task names the first entry of its turn, also if the handler has started it only after
-		// a side effect, whose result may differ in the lost history.
+		// The result of a side effect continues a turn that began in an earlier entry, and may
+		// differ in the lost history. Include that turn, because a task records only the first
+		// entry of the turn that has started it.
 		c := decodeCommand(msg.Body.(*wire.Body).Payload)
 		if result := c.GetResult(); result != nil {
 			e.turns[orderstate.OrderNum(result.GetTurn())] = true
@@ -79,11 +81,12 @@ func (m *Machine) DivergedAfter(agreed orderstate.OrderNum) MayHaveRunEntries {
 	return e
 }
 
-// mayHaveOtherKey reports whether another execution of e's entries may have run the work in row
-// under another key. It has not if the log has a ticket or an attempt for this key.
+// mayHaveOtherKey reports whether the call or the task in row was created by one of e's entries, so
+// that another execution of that entry may have sent it under another idempotency key. A ticket or
+// a failed attempt in the log rules that out: it shows that the work was sent with this key.
 //
-// A row that has arrived with its slot names another group's entry. It may be reported needlessly,
-// but no entry of e has created it.
+// A row that has moved here from another shard names an entry of that shard. It may be reported
+// needlessly, but no entry of e has created it.
 func (m *Machine) mayHaveOtherKey(row tables.Row, e MayHaveRunEntries) bool {
 	if tables.IsOutboxTable(row.Table) {
 		_, hasTicket := m.caller.TicketTarget(&pb.CallID{Row: []byte(row.Key)})
@@ -94,8 +97,9 @@ func (m *Machine) mayHaveOtherKey(row tables.Row, e MayHaveRunEntries) bool {
 	return timer.GetAttempts() == 0 && e.hasTurn(orderstate.OrderNum(timer.GetSetBy()))
 }
 
-// hasOpenTurn reports whether a turn of e is unfinished. Its handler may have ended in another
-// execution, for example in a release that makes one side effect fewer.
+// hasOpenTurn reports whether a handler that e's entries begin or continue has yet to return here.
+// It may have returned in another execution, for example in a release that makes one side effect
+// fewer.
 func (m *Machine) hasOpenTurn(e MayHaveRunEntries) bool {
 	m.steps.mu.Lock()
 	defer m.steps.mu.Unlock()
@@ -133,6 +137,7 @@ func (cs *continuations) add(entry, turn orderstate.OrderNum) {
 	cs.mu.Lock()
 	defer cs.mu.Unlock()
 
+	// Bound the memory by dropping the older half. The summary lets after still cover those turns.
 	if len(cs.recent) == maxContinuations {
 		const half = maxContinuations / 2
 		for _, c := range cs.recent[:half] {
@@ -151,6 +156,8 @@ func (cs *continuations) after(k orderstate.OrderNum) MayHaveRunEntries {
 	defer cs.mu.Unlock()
 
 	e := MayHaveRunEntries{turns: map[orderstate.OrderNum]bool{}, from: k + 1}
+
+	// A dropped continuation may follow k. Its turn began at most maxDistance entries earlier.
 	if cs.lastDropped > k {
 		e.from -= min(cs.maxDistance, k)
 	}

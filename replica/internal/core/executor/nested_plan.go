@@ -33,7 +33,8 @@ func (m *Machine) planCall(
 	return nil, false, nil
 }
 
-// errWritingCall refuses the write to a group by an ordinary handler, or else a primary-only one.
+// errWritingCall returns the error for a handler that tries a writing call to another group. The
+// handler is ordinary if isOrdinary is set, and otherwise primary-only.
 func errWritingCall(method, group string, isOrdinary bool) error {
 	if isOrdinary {
 		return status.Errorf(codes.FailedPrecondition,

@@ -24,8 +24,9 @@ type FailedRun struct{ Reply replies.Reply }
 
 func (f *FailedRun) Error() string { return "replica: the handler has failed" }
 
-// IsOneWayCall reports whether no caller awaits the result of a call of m with the given metadata.
-// Each failure of such a call needs an entry, or its sender would take it for a rejection.
+// IsOneWayCall reports whether a call of m with the given metadata is one-way: the method is
+// declared so, or the call comes from an outbox (wire.MessageKey). Each failure of such a call
+// needs a log entry. Its sender would otherwise conclude that the call was rejected, and resend it.
 func (m *Method) IsOneWayCall(caller metadata.MD) bool {
 	return m.OneWay || len(caller[wire.MessageKey]) > 0
 }
@@ -33,23 +34,27 @@ func (m *Method) IsOneWayCall(caller metadata.MD) bool {
 // isIntercepted reports whether server interceptors await the turn's result. A timer has none.
 func (t *Turn) isIntercepted() bool { return t.live != nil && t.live.IsIntercepted }
 
-// checkFailure runs when the handler has returned. It returns a *FailedRun if the run has failed,
-// and must not be logged as it is.
+// checkFailure runs when the handler has returned. It returns nil if r.reply can be logged as it
+// is. It returns a *FailedRun if the handler has failed, and either the server's interceptors must
+// see the error first, or the error needs no entry.
 func (r *ordinaryRun) checkFailure() error {
 	t := r.t
-	r.reply.Trailer = r.reply.UserTrailer() // a handler cannot exempt its reply from the interceptors
+	r.reply.Trailer = r.reply.UserTrailer() // or a handler could forge the mark that bypasses the interceptors
 
 	// A failed table operation fails the call, even if the handler has returned a response.
 	if err := cmp.Or(r.panicError(), t.env.Tx.Err()); err != nil {
 		r.reply.SetError(err)
 		r.reply.Sanitize(t.method.Name) // the error may quote a key
 	}
+
+	// A success is always logged, and so is the failure of a timer (t.wake), which must back off.
 	if r.reply.Status == nil || t.wake != nil {
 		return nil
 	}
 
-	// A call that waits for a change must get its entry, which is its rank, before it frees its
-	// keys. A later call could otherwise take what it waits for. A call from an outbox never waits.
+	// The handler has returned RetryOnChange. The call's entry is its place among the waiting
+	// calls, so it must get that entry before it frees its keys. A later call could otherwise take
+	// what it waits for. A call from an outbox (isMessage) never waits.
 	if r.reply.WaitMs > 0 && !t.isMessage {
 		if t.isIntercepted() {
 			r.hideWaitError()
@@ -57,7 +62,8 @@ func (r *ordinaryRun) checkFailure() error {
 		return nil
 	}
 
-	// Without interceptors the result is known already, so this turn can log it.
+	// Unknown and Internal promise the caller nothing, so only other codes need an entry. Without
+	// interceptors the result is known already, so this turn can log it.
 	needsEntry := !retry.PromisesNothing(codes.Code(r.reply.Code())) || t.method.IsOneWayCall(t.caller)
 	if needsEntry && !t.isIntercepted() {
 		return nil
@@ -65,7 +71,9 @@ func (r *ordinaryRun) checkFailure() error {
 	return &FailedRun{r.reply}
 }
 
-// hideWaitError keeps the error of RetryOnChange out of the log. Only LiveReply has it.
+// hideWaitError keeps the handler's error out of the log after RetryOnChange, because the
+// interceptors have not had a chance to mask it. The entry gets a placeholder with the same
+// timeout, and r.waiting keeps the real reply for LiveReply.
 func (r *ordinaryRun) hideWaitError() {
 	r.waiting = new(r.reply)
 	r.reply = replies.Reply{}
@@ -73,12 +81,14 @@ func (r *ordinaryRun) hideWaitError() {
 	r.reply.WaitMs = r.waiting.WaitMs
 }
 
-// LiveReply returns the reply for the attempt that has run the turn, if its logged reply asks the
-// call to wait for a change.
+// LiveReply returns the reply of a handler that has returned RetryOnChange, for the RPC that has
+// run it. That is the logged reply, unless hideWaitError has replaced it with a placeholder.
 func (t *Turn) LiveReply() *replies.Reply {
 	if t.run == nil || t.run.waiting == nil {
 		return t.reply
 	}
+
+	// Complete the real reply as the turn has completed the logged one.
 	live := t.run.waiting
 	live.OrderNum = t.reply.OrderNum
 	live.Retryable = retry.IsTemporary(codes.Code(live.Code()), retry.RolledBack)
@@ -93,7 +103,7 @@ func (r *ordinaryRun) failAfterTimeout() error {
 	failed.Reply.WaitMs = 0
 
 	switch code := codes.Code(r.reply.Code()); {
-	case code == codes.DeadlineExceeded, code == codes.Canceled:
+	case code == codes.DeadlineExceeded, code == codes.Canceled: // keep the handler's error
 	case r.ctx.rpc.Err() != nil:
 		failed.Reply.SetError(r.ctx.rpc.Err())
 	default:
@@ -102,9 +112,11 @@ func (r *ordinaryRun) failAfterTimeout() error {
 	return failed
 }
 
-// setOwnError fails the run with an error of the library, which is logged before the interceptors
-// see it. They must not change it: if they made a refusal of a full quota, no idempotency key would
-// store that refusal, and a late duplicate could succeed.
+// setOwnError fails the run with an error of the library, and marks the reply as final, so that the
+// server's interceptors cannot change it. It is logged before they see it. For example, they could
+// turn the temporary error of a full quota into FailedPrecondition. The caller would take that
+// refusal as definite, but its idempotency key would not store it, and a late duplicate of the call
+// could still succeed.
 func (r *ordinaryRun) setOwnError(err error) {
 	r.reply.SetError(err)
 	if r.t.isIntercepted() {

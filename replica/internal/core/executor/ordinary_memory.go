@@ -7,14 +7,17 @@ import (
 	"github.com/understudy-rpc/understudy/replica/internal/admission"
 )
 
-// A run is admitted for the size of its request, and the log is charged for its entry. In between,
-// only the rules in this file limit the memory of a large outcome.
+// Admission control counts only the request of an ordinary handler. The log counts its outcome (the
+// writes and the reply) only once that is an entry. In between, the rules in this file limit the
+// memory of large outcomes.
 
-// awaitOutcomes delays the handler while the outcomes that wait for the log exceed their quota. It
-// queues behind them, without a processor.
+// awaitOutcomes delays a handler while too many bytes of outcomes wait for space in the log, so
+// that it does not add another. It gives up its processor meanwhile.
 func (r *ordinaryRun) awaitOutcomes(ctx context.Context) error {
 	t := r.t
 	for t.m.hasTooManyOutcomes() {
+		// The waiting outcomes pass the semaphore one at a time, so it also serves to queue behind
+		// them. stop and start free and regain the processor.
 		t.stop()
 		semaphore := t.m.leading.Load().largeResult
 		err := t.wait(ctx, func(ctx context.Context) error {
@@ -35,9 +38,11 @@ func (r *ordinaryRun) awaitOutcomes(ctx context.Context) error {
 	return nil
 }
 
+// hasTooManyOutcomes reports whether the outcomes that wait for space in the log exceed the quota,
+// which is the same as for the results of side effects.
 func (m *Machine) hasTooManyOutcomes() bool {
 	waiting := m.runs.outcomeBytes.Load()
-	return waiting > 0 && waiting > int64(m.log.EffectQuota()) // the quota needs the member's mutex
+	return waiting > 0 && waiting > int64(m.log.EffectQuota()) // the first test usually avoids a lock
 }
 
 // awaitLogSpace waits until the log has space for the outcome of a handler that has returned, if
@@ -81,7 +86,9 @@ func (r *ordinaryRun) awaitLogSpace(rpc context.Context) error {
 	}))
 }
 
-// waitError converts the result of a run's wait to one of RunOrdinary.
+// waitError converts the error of a wait to one that RunOrdinary may return. A rejection by
+// admission control passes through. Any other error means that the RPC or the primary's epoch has
+// ended.
 func waitError(err error) error {
 	if _, isRejected := errors.AsType[*admission.Error](err); isRejected || err == nil {
 		return err

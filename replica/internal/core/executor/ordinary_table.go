@@ -79,7 +79,10 @@ func (rt *runTable) watchAll() {
 	}
 }
 
-// slow is like Machine.SlowTurns. A run counts as parked, because it delays no checkpoint.
+// slow returns the runs that held their keys both now and at the previous call, oldest first. It is
+// a part of Machine.SlowTurns, which a watchdog calls periodically. A run in understudy.Fetch
+// blocks nobody, and is omitted. The others are reported as parked, because they delay no
+// checkpoint.
 func (rt *runTable) slow() (slow []SlowTurn) {
 	rt.mu.Lock()
 	defer rt.mu.Unlock()

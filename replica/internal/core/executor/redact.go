@@ -26,8 +26,11 @@ func (m *Method) Redact(response []byte) []byte {
 	return wire.WithoutReserved(t.Descriptor(), response)
 }
 
-// RedactReply returns r, or a copy whose response and error details lack their reserved fields. It
-// also corrects the error for an oversized reply, whose logged text must not change either.
+// RedactReply returns the reply for the caller: r itself, or a copy whose response and error
+// details lack their reserved fields.
+//
+// If the error reports an oversized reply, the copy also says that the writes were discarded. The
+// logged text cannot say so, because it must match what earlier releases have logged.
 func (m *Method) RedactReply(r *replies.Reply) *replies.Reply {
 	payload := m.Redact(r.Payload)
 	status := redactDetails(r.Status)

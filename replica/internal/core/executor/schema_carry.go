@@ -10,14 +10,18 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// A release that the group has run before follows the primaries of newer ones (the earlier release
-// rule). It carries the tables that it lacks. For a method or a timer that it lacks, it has a
-// stand-in: a Method without a handler, which suffices for the entries that run none.
+// After a rollback or beside a canary, a release that the group has run before follows the
+// primaries of newer ones (the earlier release rule). It carries the tables that it lacks: it
+// stores and replicates their rows without knowing their types.
+//
+// For a method or a timer that it lacks, it has a stand-in: a Method without a handler, which
+// suffices for the entries that run none.
 //
 // Any other release is quarantined by the first entry that needs what it lacks.
 
-// RemembersReleases reports whether the schema record may remember earlier releases. Without
-// tables, an earlier release would drop the service's new state from its snapshots.
+// RemembersReleases reports whether the schema record lists the releases that the group has run, so
+// that it can be rolled back to them. That needs tables: otherwise an earlier release would drop
+// the service's new state from its snapshots.
 func (m *Machine) RemembersReleases() bool {
 	return m.HasTables() && m.Protocol() >= format.CarryProtocol
 }
@@ -49,7 +53,9 @@ func (m *Machine) PrimarySchema() *pb.Schema {
 	return release
 }
 
-// followRecord prepares a service with tables for the entries that follow record.
+// followRecord prepares this release for what record has and the release lacks. It makes the tables
+// carry the unknown rows, and creates the stand-ins for the unknown methods if the group has run
+// this release before.
 func (a *App) followRecord(record *pb.Schema) {
 	a.tables.SetCarried(schema.CarriedTables(record, a.Release()))
 
@@ -87,8 +93,9 @@ func (a *App) newStandIns(record *pb.Schema) map[string]*Method {
 	return standIns
 }
 
-// loggedMethod returns the method for a request in the log, or nil. No backup runs the handler of a
-// read, or of an entry that has an outcome.
+// loggedMethod returns the method with which to execute a request in the log, or nil if this
+// release cannot execute it. hasOutcome is set if the entry holds the result of an ordinary
+// handler.
 func (a *App) loggedMethod(name string, hasOutcome bool) *Method {
 	if m := a.methods[name]; m != nil {
 		return m
@@ -98,19 +105,28 @@ func (a *App) loggedMethod(name string, hasOutcome bool) *Method {
 	if standIns == nil {
 		return nil
 	}
-	if m := (*standIns)[name]; m != nil && (m.ReadOnly || hasOutcome) {
-		return m
+	m := (*standIns)[name]
+	if m == nil {
+		return nil
 	}
-	return nil
+
+	// A stand-in has no handler. No backup runs that of a read, or of an entry with an outcome.
+	needsHandler := !m.ReadOnly && !hasOutcome
+	if needsHandler {
+		return nil
+	}
+	return m
 }
 
-// loggedTimer is like loggedMethod for a wake entry. The grace period of a lease runs no handler.
+// loggedTimer returns the method with which to execute an entry that fires a timer, or nil if this
+// release cannot execute it.
 func (m *Machine) loggedTimer(w *pb.Wake) *Method {
 	name, _ := tables.TimerOf(w.GetTable(), string(w.GetKey()))
 	if method := m.app.timerMethods()[name]; method != nil {
 		return method
 	}
 
+	// A stand-in suffices if the entry has the handler's outcome, or only postpones the timer.
 	needsHandler := w.GetOutcome() == nil && w.GetExtendToUs() == 0
 	if needsHandler || !m.rows.IsCarried(tables.TimerTable(name)) {
 		return nil

@@ -36,7 +36,8 @@ func (tr *Tracer) Rows() iter.Seq[replay.Change] {
 	}
 }
 
-// CarriedTables implements replay.File.
+// CarriedTables implements replay.File. It names the tables that have rows, but that this release
+// does not declare.
 func (tr *Tracer) CarriedTables() []string { return tr.m.rows.CarriedWithRows() }
 
 // History returns the epochs and the sessions of a checkpoint, with an empty log.

@@ -143,9 +143,10 @@ func (t *Turn) storeReply() {
 		return
 	}
 
-	// A task repeats its call until it succeeds, so it would receive a stored bug for a whole day.
-	// These codes promise its caller nothing. A refusal such as FailedPrecondition does, and stays
-	// stored, or a late duplicate could succeed after the task has refunded.
+	// Do not store Unknown or Internal for a task. It repeats its call until it succeeds, so it
+	// would receive the stored error for a whole day, even after the bug was fixed. Those codes
+	// promise its caller nothing. A refusal such as FailedPrecondition does, and stays stored, or a
+	// late duplicate could succeed after the task has refunded.
 	code := codes.Code(t.reply.Code())
 	isBug := retry.PromisesNothing(code) && t.isRepeatable()
 	if isBug && t.idempotent.IsOfTask() && t.protocol >= format.TaskErrorProtocol {

@@ -40,13 +40,16 @@ var ErrQuarantined = errors.New("replica: the replica is quarantined")
 // Quarantined reports whether the replica is barred from becoming primary. It does not take mu.
 func (m *State) Quarantined() bool { return m.Quarantine.Evidence().IsQuarantined() }
 
-// mustKeepLog reports whether no checkpoint may replace the journal's log. After a mismatch, only
-// the log can rebuild the correct state. After an accepted replay, a restart must repeat that
-// replay until a primary has served, or no primary would hold back the work that may have run.
+// mustKeepLog reports whether the journal must keep its log, and not replace it with a checkpoint.
+// After a mismatch (e.State), only the log can rebuild the correct state.
 func (m *State) mustKeepLog() bool {
 	e := m.Quarantine.Evidence()
-	awaitsMarks := e.IsAccepted() && !m.followsServingPrimary()
-	return e.State != nil || awaitsMarks
+
+	// An operator has accepted a replay that may differ from the original execution. The next
+	// primary must hold back the tasks and calls that may have run then, and only the replay shows
+	// which those are. So a restart must be able to repeat it until a primary has served.
+	mayNeedReplay := e.IsAccepted() && !m.followsServingPrimary()
+	return e.State != nil || mayNeedReplay
 }
 
 // quarantineChanged notifies the journal, the primary and all waiters.

@@ -191,8 +191,10 @@ func (m *State) Verify(r verify.Result) {
 	m.quarantineChanged()
 }
 
-// acceptSkip records that an operator has skipped a handler in entry k, unless the entry's checksum
-// shows how that handler has ended. It acquires mu.
+// acceptSkip is called after an operator has skipped a crashing handler in entry k. That handler
+// may once have completed and started tasks, unless the entry's checksum shows how it ended. If no
+// serving primary can verify this replica either, acceptSkip records the doubt, so that the next
+// primary holds back the work that may have run. It acquires mu.
 func (m *State) acceptSkip(k orderstate.OrderNum) {
 	want := m.Executor.Checksums.Get(k)
 	mayHaveCompleted := want == verify.NoChecksum || verify.IsParked(want)

@@ -20,7 +20,8 @@ type CatchUp struct {
 	Replay  time.Duration // time spent executing those entries
 }
 
-// Bootstrap makes this replica the first primary of a group that it has just created.
+// Bootstrap makes this replica the first primary of a group that it has just created, in epoch e.
+// The log continues after the executor's initial state, which is empty unless it was restored.
 func (m *State) Bootstrap(group election.Group, secret []byte, e orderstate.Epoch) (*Primary, error) {
 	origin := m.Executor.Origin()
 	history, err := orderstate.NewHistory(origin.Executed, origin.LastTime, nil, origin.Sessions)
@@ -84,6 +85,9 @@ func (pr *Primary) StartServing(ctx context.Context) (first orderstate.OrderNum,
 	evidence := pr.m.Quarantine.Evidence()
 	wasQuarantined := evidence.IsQuarantined()
 	pr.isPromoted = err == nil && !wasQuarantined && evidence.Reason() != "" // suspended by an operator
+
+	// The operator has accepted a state that may have diverged. Find the last entry at which it has
+	// not, because the events and the tasks of the later ones are in doubt.
 	if err == nil && evidence.IsAccepted() {
 		pr.agreedUpTo = evidence.AgreedUpTo(pr.agreedUpTo, pr.m.Standby != SemiActive)
 	}
@@ -111,13 +115,17 @@ func (pr *Primary) StartServing(ctx context.Context) (first orderstate.OrderNum,
 	if err == nil {
 		err = pr.recordDiscarded() // before suspendSlots, so that AwaitSuspended covers its entry
 	}
+
+	// Hold back the calls and the tasks that may have run already: in the lost entries, or in the
+	// original execution of those that have diverged here. This too precedes suspendSlots.
 	if err == nil && pr.callsLost && !pr.m.Quarantined() {
-		err = pr.markPendingWork(executor.Loss{Entries: pr.mayHaveRun}) // likewise
+		err = pr.markPendingWork(executor.Loss{Entries: pr.mayHaveRun})
 	}
 	if err == nil && evidence.IsAccepted() {
 		diverged := pr.m.Executor.DivergedAfter(pr.agreedUpTo)
 		err = pr.markPendingWork(executor.Loss{IsPromotion: true, Entries: diverged})
 	}
+
 	if err == nil && pr.Forced {
 		err = pr.suspendSlots(ctx)
 	}

@@ -23,7 +23,9 @@ func (cm *common) protocol() uint32 { return cm.groupProtocol.Load() }
 // clientProtocol returns the client protocol that belongs to protocol.
 func (cm *common) clientProtocol() uint32 { return wire.ClientProtocolOf(cm.protocol()) }
 
-// adoptProtocol applies the protocol of a record or of an epoch start, either of which may be late.
+// adoptProtocol sets the group's protocol version, as reported by its record in etcd or by a
+// primary's start of an epoch. Either report may be outdated, so a replica with a state never
+// lowers the version.
 func (m *State) adoptProtocol(protocol uint32) {
 	// Without a state, the current value may be that of a group that has since been replaced. If
 	// this replica kept it, it would later activate a protocol that no operator has finalized.
@@ -34,9 +36,10 @@ func (m *State) adoptProtocol(protocol uint32) {
 	}
 	m.groupProtocol.Store(protocol)
 
-	// A client learns the result of embeddedKeys only from the Welcome of a new stream. It never
-	// forgets the mark of a task, so a lagging replica cannot undo that. A call that begins before
-	// the reconnection has no mark.
+	// From RecordProtocol on, clients must mark the calls that come from tasks. They learn that
+	// only from the Welcome of a new session stream (see embeddedKeys), so make them reconnect. A
+	// client never forgets it, so a lagging replica cannot undo that. A call that begins before the
+	// reconnection has no mark.
 	if earlier < format.RecordProtocol && protocol >= format.RecordProtocol {
 		for cs := range m.clients.attached {
 			if cs.bound {

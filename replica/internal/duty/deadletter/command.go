@@ -56,6 +56,7 @@ func newCommand(req *pb.DeadLettersRequest, rows *tables.DB) (*command, error) {
 	}
 	c := &command{action: a, rows: rows, key: string(req.GetKey()), isForAdoption: req.GetInherited()}
 
+	// The operator may name a table of timers or of calls, or else one timer or task.
 	name := req.GetTable()
 	holdsWork := (tables.IsTimerTable(name) || tables.IsOutboxTable(name)) && rows.Catalog().Tables[name] != nil
 	switch {
@@ -98,8 +99,8 @@ func (c *command) selects(row tables.Row) bool {
 		return nested.DecodeCall(row.Value).GetDead()
 	}
 
-	// This release does not know what belongs to such a timer. If it discarded that of a task, the
-	// task's request would stay forever.
+	// Skip a timer that only a newer release declares. This one does not know which rows belong to
+	// it. If it discarded the timer of a task, the task's request would stay forever.
 	if c.rows.IsCarriedTimer(row.Table, row.Key) {
 		return false
 	}

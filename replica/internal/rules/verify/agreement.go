@@ -10,15 +10,17 @@ type unconfirmedReplay struct {
 	isAccepted      bool                // an operator has consented to it, or has skipped an unverified entry
 }
 
-// AddUnverified records that entry k was replayed without a checksum, and without a primary.
+// AddUnverified records that nothing could verify the replay of entry k: the log has no checksum
+// for it, and no primary was serving. Only the earliest such entry is kept.
 func (q *Quarantine) AddUnverified(k orderstate.OrderNum) {
 	if q.replay.firstUnverified == 0 || k < q.replay.firstUnverified {
 		q.replay.firstUnverified = k
 	}
 }
 
-// AcceptSkip records that an operator has skipped a handler whose end has no checksum. That
-// handler may once have completed, and the later ones may have read its writes.
+// AcceptSkip records that an operator has skipped a crashing handler, and that no checksum shows
+// how that handler first ended. It may have completed, and later handlers may have read its writes,
+// so the replay may differ from the original execution.
 func (q *Quarantine) AcceptSkip() { q.replay.isAccepted = true }
 
 // ForgetReplay records that a primary serves, whose digests verify this replica from now on. It
@@ -29,8 +31,10 @@ func (q *Quarantine) ForgetReplay() {
 	}
 }
 
-// IsAccepted reports whether the state is in doubt, and becomes the group's by an operator's
-// decision: despite a mismatch, after the replay of another version's log, or after a skip.
+// IsAccepted reports whether this replica's state may differ from the original execution of the
+// log, and an operator has nevertheless made it the group's. The operator has promoted the replica
+// despite a mismatch, has consented to the replay of another version's log, or has skipped a
+// handler.
 func (e Evidence) IsAccepted() bool {
 	hasMismatch := e.State != nil || e.Release != nil
 	if hasMismatch {
@@ -39,16 +43,16 @@ func (e Evidence) IsAccepted() bool {
 	return e.replay.isAccepted
 }
 
-// AgreedUpTo returns the entry up to which this replica is known to have executed the log as its
-// primaries did. covered is the result of Live.CoveredUpTo. isPassive is set if the replica
-// compares the later entries with their checksums, and not with digests.
+// AgreedUpTo returns the last entry up to which this replica is known to have executed the log as
+// its primaries did. covered is the last entry whose digest it has compared with a primary's.
+// isPassive is set if it verifies the later entries with their logged checksums instead.
 func (e Evidence) AgreedUpTo(covered orderstate.OrderNum, isPassive bool) orderstate.OrderNum {
 	agreed := covered
 	if e.State != nil {
-		agreed = max(e.State.First, 1) - 1
+		agreed = max(e.State.First, 1) - 1 // the entry before the first mismatch
 
-		// A defect, such as an unknown timer, shows at once. Its cause may be an earlier entry,
-		// whose digest has not arrived.
+		// Some mismatches, such as an unknown timer, show at once. The cause may be an earlier
+		// entry, whose digest has not arrived.
 		if !isPassive {
 			agreed = min(agreed, covered)
 		}

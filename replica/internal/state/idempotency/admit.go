@@ -80,8 +80,12 @@ func (t *Table) usagesOf(principal uint64, limits Limits) [2]admission.Usage {
 	}
 }
 
-// keptSize returns the part of Size that no expiry can free. The imported rows of tasks belong to
-// no principal's share, but must count, or each move would make room for another table of them.
+// keptSize returns the bytes that the table cannot free for a new record. Normally those are of the
+// young rows, which are below the minimum age.
+//
+// The table for tasks frees no row early, so all of it counts. That includes the rows that a move
+// of slots has imported, which youngSize omits. Each move would otherwise make room for a whole
+// further table.
 func (t *Table) keptSize() int {
 	if t.isForTasks {
 		return max(t.youngSize(), t.Size())

@@ -86,8 +86,9 @@ func TooLarge(method string, size, limit int) *status.Status {
 		"understudy: %s%s%d bytes (limit %d)", method, tooLargeText, size, limit)
 }
 
-// WithRollbackText returns s, or a corrected copy if s is the result of TooLarge for a method that
-// rolls back after an error. s may be nil.
+// WithRollbackText returns s, unless s is the result of TooLarge. It then returns a status that
+// also says that the writes were discarded. Call it only for a method that rolls back after an
+// error. s may be nil.
 func WithRollbackText(s *spb.Status, method string) *spb.Status {
 	if codes.Code(s.GetCode()) != codes.ResourceExhausted {
 		return s
