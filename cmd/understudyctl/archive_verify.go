@@ -157,6 +157,8 @@ func (all archiveReport) table(b *strings.Builder) {
 	}
 }
 
+// rows returns the report as pairs of a label and a text, for a table. A timeline is one history of
+// the group in the archive, and each restore starts a new one.
 func (t timelineReport) rows() [][]string {
 	rows := [][]string{
 		{"group", fmt.Sprintf("%s (%s)", t.Group, t.ID)},

@@ -202,7 +202,8 @@ func (g *group) read(ctx context.Context) (election.State, error) {
 	return view, nil
 }
 
-// adviseOnAbsence returns what to do about a group of which the store has no trace.
+// adviseOnAbsence returns what an operator should do about a group that etcd does not have. It
+// lists the groups that etcd has, in case the name is mistyped.
 func (g *group) adviseOnAbsence(ctx context.Context) string {
 	// A lost group looks like a new one, so name the remedy that preserves data first.
 	advice := "if the store has lost it, run understudyctl reattach or snapshot restore; " +

@@ -42,6 +42,8 @@ replica.WithDevelopment. For one process without replication, go run . -dev need
 			if startEtcd == nil {
 				return errors.New("this binary was built with the tag noetcd")
 			}
+
+			// Start etcd, and then run the status page and the replicas until one of them fails.
 			dir, err := os.MkdirTemp("", "understudy-dev-")
 			if err != nil {
 				return err

@@ -36,6 +36,7 @@ func (h health) err() error {
 // A rollout waits for a healthy group, so trouble whose repair is a rollout must not count here.
 // serviceNotices reports it instead.
 func (s *groupStatus) assess() {
+	// Start with what the replica with the newest view reports. Each problem degrades the health.
 	s.Health = healthy
 	if newest := s.newest(); newest == nil {
 		s.Health = unknown
@@ -54,6 +55,8 @@ func (s *groupStatus) assess() {
 	if !s.HasPrimary {
 		s.Health = unavailable
 	}
+
+	// Add the problems of the single replicas.
 	slices.SortFunc(s.Replicas, func(a, b replicaStatus) int { return cmp.Compare(a.Name, b.Name) })
 	s.markRetained()
 	s.countInSync()
@@ -123,6 +126,8 @@ func describeSlow(m replica.SlowMember, primary string) string {
 // alert UnderstudySlotUnavailable has the same threshold.
 const stuckMoveTimeout = 10 * time.Second
 
+// assessSlots adds the problems of a shard: a move that is stuck, and slots that it does not serve.
+// shard is nil if the service is not sharded.
 func (s *groupStatus) assessSlots(shard *replica.ShardStatus) {
 	s.Shard = shard
 	if shard == nil {
@@ -146,7 +151,7 @@ func (s *groupStatus) addProblem(text string) {
 	}
 }
 
-// expect raises the expected number of replicas to n.
+// expect raises the expected number of replicas to n, and adds a problem if fewer are available.
 func (s *groupStatus) expect(n int) {
 	s.Expected = max(s.Expected, n)
 	if s.Available < n {
@@ -181,28 +186,32 @@ func (s *groupStatus) addMissing(expected []string) {
 	}
 }
 
+// describeMissing returns the problem of a replica that the group expects, but no longer has.
 func describeMissing(name string) string {
 	return name + " is missing: restart it, replace it, or run understudyctl forget"
 }
 
 // countInSync sets Available, and raises Expected to the size of the in-sync set.
 func (s *groupStatus) countInSync() {
-	// While the store refuses writes, the record keeps a replica that has died. If no replica
-	// answers, however, the fault is more likely this command's way to them.
+	// While etcd refuses writes, it still lists a replica that has died as in-sync, so do not count
+	// one that is silent. If no replica answers, however, it is more likely that this command
+	// cannot reach them.
 	hasAnswer := s.newest() != nil
 	members := 0
 	for _, r := range s.Replicas {
 		if r.InSync {
 			members++
 		}
-		if r.isRequired() && (r.Status != nil || !hasAnswer) {
+		seemsDead := r.Status == nil && hasAnswer
+		if r.isRequired() && !seemsDead {
 			s.Available++
 		}
 	}
 	s.Expected = max(s.Expected, members)
 }
 
-// isRequired reports whether the group counts on the replica, whether or not it has answered.
+// isRequired reports whether writes wait for the replica: it is in-sync, its process is still
+// registered, and the primary does not report it as failed. It need not have answered this command.
 func (r replicaStatus) isRequired() bool { return r.InSync && !r.Gone && !r.Retained }
 
 // countRequired returns the number of replicas that count toward MinInSync.
@@ -233,13 +242,13 @@ func (s *groupStatus) problemOf(r replicaStatus) string {
 	return ""
 }
 
-// describeSilent returns the problem of a replica that has not answered.
+// describeSilent returns the problem of a replica that has not answered the request for its status.
 func (s *groupStatus) describeSilent(r replicaStatus) string {
 	newest := s.newest()
 	switch {
 	case newest == nil || r.PeerAddr == "": // the error has all that is known
 		return r.StatusError
-	case r.isRequired() && newest.Role == replica.RolePrimary:
+	case r.isRequired() && newest.Role == replica.RolePrimary: // the primary still waits for it
 		return describeAwaited(r, newest)
 	case !r.InSync && slices.Contains(newest.Expected, r.Name):
 		// The group has evicted it. Its registration lasts some seconds longer, which changes

@@ -44,6 +44,7 @@ replica keeps a copy in memory, so the history lasts until all replicas restart 
 // history is the output of the history command.
 type history []replica.Event
 
+// table writes one line for each event. A change of the primary shows both replicas.
 func (h history) table(w *strings.Builder) {
 	rows := [][]string{{"TIME", "EPOCH", "EVENT", "REPLICA", "TOOK", "REASON"}}
 	for _, e := range h {

@@ -15,21 +15,28 @@ form in the status and the log, and the stored form in JSON, work too. If the te
 keys that have rows, the command fails and prints an argument for each. 'path:"STORED KEY"' always
 has one meaning. Put -- before a key that starts with a dash.`
 
-// keyWord returns a stored key as one word of a shell, for a column of a table. Without the quotes,
-// a script that splits the line at spaces would pass only the first name, and select all its rows.
+// keyWord returns the readable form of a stored key, such as "tenant / order", quoted as one word
+// of a shell. Without the quotes, a script that splits a line of output at spaces would pass only
+// "tenant" to the next command, and select all rows of that tenant.
 func keyWord(key string) string { return shellWord(keytext.Show(key)) }
 
-// parseExactKey returns the key for the text of a flag whose command has no rows in which to search
-// for it. If the text may well be one name, it tells the operator how to pass that.
+// parseExactKey returns the stored key for a text that an operator has typed, for a command that
+// cannot search rows to resolve an ambiguity. For example, it takes BTC/USD for a path of two
+// names. It then writes to errOut how to pass it as one name.
 func parseExactKey(errOut io.Writer, text string) string {
 	key := keytext.Parse(text)
-	if name := tables.Key(text); key != name && keytext.Show(key) != text && text != keytext.Unambiguous(key) {
+	name := tables.Key(text) // the whole text as one name
+
+	// The operator has probably copied a text in one of these forms from the output of a command.
+	isPrintedForm := text == keytext.Show(key) || text == keytext.Unambiguous(key)
+	if key != name && !isPrintedForm {
 		fmt.Fprintf(errOut, "%q means %s; if it is one name, pass %s\n", text, describeKey(key), keyWord(name))
 	}
 	return key
 }
 
-// getRow returns the row that a key argument names.
+// getRow returns the row for the key argument of get. text can mean several keys (see keyHelp), of
+// which exactly one must have a row.
 func getRow(p tableProbe, text string) (row, error) {
 	rows := map[string]row{}
 	read := func(key string) (found bool, err error) {
@@ -41,7 +48,7 @@ func getRow(p tableProbe, text string) (row, error) {
 		return rows[key], err
 	}
 
-	// A failure of this search only costs the advice.
+	// The operator may have named a parent of rows. A failure of this search only costs the advice.
 	if parents, _ := searchKey(text, p.hasRowsBelow, p.hasRowsBelow); parents.found != nil {
 		return row{}, fmt.Errorf("table %q has no row %q, but rows below it; use scan", p.table, text)
 	}
@@ -50,7 +57,8 @@ func getRow(p tableProbe, text string) (row, error) {
 
 // findParent returns the key whose rows scan prints for a key argument, or "" if there are none.
 func findParent(p tableProbe, text string) (string, error) {
-	// A final slash only says that the rows below the key are meant.
+	// A final slash only says that the rows below the key are meant. The search also tries the key
+	// without it, so reject this one, or the text would seem to have two meanings.
 	isParent := func(key string) (bool, error) {
 		if strings.HasSuffix(key, "/") {
 			return false, nil
@@ -70,7 +78,9 @@ func findParent(p tableProbe, text string) (string, error) {
 	return "", err
 }
 
-// asRowKey returns the key of an event if the table has events there, and otherwise key itself.
+// asRowKey resolves an ambiguity in a key that ends with an integer. The event 7 of a topic is
+// shown like the row "key / #7", but is stored as "key//7". asRowKey returns the event's form if
+// the table has events there, and otherwise key itself.
 func asRowKey(p tableProbe, key string) (string, error) {
 	topicKey, eventKey, ok := keytext.AsEvent(key)
 	if !ok {

@@ -24,24 +24,30 @@ type keySearch struct {
 	refusal error // the error for the first of refused
 }
 
-// searchKey returns the meanings of text for which isMatch is true. It skips those below a key for
-// which hasRowsBelow is false.
+// searchKey finds the stored keys that an operator can mean by text, and for which isMatch is true.
+// For example, BTC/USD can be one name or two. The number of meanings doubles with each slash, so
+// searchKey skips those below a key for which hasRowsBelow is false.
 func searchKey(text string, isMatch, hasRowsBelow keyProbe) (result keySearch, failure error) {
 	parsed := keytext.Parse(text)
+
+	// ask calls probe, and records its error in result or in failure. After a failure it asks
+	// nothing more.
 	ask := func(probe keyProbe, key string) bool {
 		if failure != nil {
 			return false
 		}
 
 		hasRows, err := probe(key)
+		isFoundElsewhere := result.found != nil && slot.Of(key) != slot.Of(result.found[0])
 		switch {
-		case errors.As(err, new(refusalError)):
+		case errors.As(err, new(refusalError)): // for example, the key belongs to another shard
 			result.refused = append(result.refused, key)
 			if result.refusal == nil {
 				result.refusal = err
 			}
-		case err != nil && result.found != nil && slot.Of(key) != slot.Of(result.found[0]):
-			// The operator may need a row just while another shard is down.
+		case err != nil && isFoundElsewhere:
+			// The shard of this meaning may be down, so say how to ask only for the one that was
+			// found.
 			failure = fmt.Errorf("%q can also mean %s: %w; to skip that, pass %s",
 				text, describeKey(key), err, shellWord(keytext.Unambiguous(result.found[0])))
 		default:
@@ -50,7 +56,8 @@ func searchKey(text string, isMatch, hasRowsBelow keyProbe) (result keySearch, f
 		return hasRows
 	}
 
-	// The library's own tables have keys that are invalid for a service, which Meanings omits.
+	// Try the literal meaning first. It may be a key of the library's own tables, which would be
+	// invalid for a service, and which Meanings therefore omits.
 	if parsed != "" && ask(isMatch, parsed) {
 		result.found = append(result.found, parsed)
 	}
@@ -88,7 +95,9 @@ func findKey(text string, isMatch, hasRowsBelow keyProbe) (string, error) {
 		text, len(arguments), joinWords(arguments, "or"))
 }
 
-// argumentFor returns a word of a shell that means key, and none of the other rivals.
+// argumentFor returns the shell argument with which an operator can select key, and none of the
+// other keys in rivals. It prefers the readable form, and falls back to path:"..." if that could
+// also mean a rival.
 func argumentFor(key string, rivals []string) string {
 	q := keytext.NewQuery(keytext.Show(key))
 	if slices.ContainsFunc(rivals, func(rival string) bool { return rival != key && q.CanMean(rival) }) {

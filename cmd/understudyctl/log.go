@@ -94,6 +94,7 @@ const (
 	logUnknown // the entry belongs to a stream whose opening, with the filtered fields, was not read
 )
 
+// match reports whether the filter selects e, rejects it, or cannot tell.
 func (f logFilter) match(e *logEntry) logMatch {
 	isFiltered := f.method != "" || f.key != nil || f.principal != ""
 	switch {

@@ -118,6 +118,7 @@ and moving slots. --timeout applies to each page. For one consistent state, scan
 	cmd.Flags().StringVar(&after, "after", "", "start after the row with this `key`, in the form that scan prints")
 	cmd.Flags().UintVar(&limit, "limit", 100, "print at most `N` rows; 0 prints all")
 	return (&sourceFlags{globalFlags: flags}).command(cmd, 1, 2, func(s source, args []string) error {
+		// Resolve the typed forms of --after and KEY to stored keys.
 		probe := tableProbe{cmd.Context(), s, args[0]}
 		start, err := asRowKey(probe, keytext.Parse(after))
 		if err != nil {
@@ -225,6 +226,9 @@ type row struct {
 	key []byte
 }
 
+// decodeRow converts a stored row to its form in JSON. A key that is not UTF-8, or a value that
+// cannot be decoded, appears in base64. KeyText is set if the key cannot be passed to a command as
+// it is.
 func decodeRow(d *schema.Decoder, table string, stored *pb.InspectResponse_Row) row {
 	r := row{key: stored.GetKey(), Key: string(stored.GetKey())}
 	if !utf8.Valid(r.key) {
@@ -252,6 +256,8 @@ func decodeRow(d *schema.Decoder, table string, stored *pb.InspectResponse_Row) 
 func scanRows(
 	ctx context.Context, s source, req *pb.InspectRequest, limit uint, emit func(row) error,
 ) (more bool, _ error) {
+	// Rows are sorted by slot, which is a hash of the first segment of their key. The slots from
+	// first up to end remain to be read.
 	first := 0
 	end := slot.Count
 	if len(req.Key) > 0 || req.Exact {
@@ -267,6 +273,9 @@ func scanRows(
 		}
 		var page *pb.InspectResponse
 		var next int // the first slot that the request omits
+
+		// Read one page. owners names the group of each slot, and is nil unless the source is
+		// sharded. The request then covers the consecutive slots that one group owns.
 		err := s.visit(ctx, func(owners []string, inspect inspectFunc) (err error) {
 			req.Slots = nil
 			next = end

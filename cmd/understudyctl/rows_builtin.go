@@ -20,7 +20,8 @@ type rowTimes struct {
 	PostedAt  string `json:"postedAt,omitempty"`  // when a handler made a one-way call
 }
 
-// timesOf returns the zero value for a row of the service's own tables.
+// timesOf returns the times in the row of a timer or of a one-way call, in readable form. It
+// returns the zero value for a row of any other table.
 func timesOf(table string, value []byte) (times rowTimes) {
 	format := func(us int64) string { return time.UnixMicro(us).UTC().Format(time.RFC3339Nano) }
 	if tables.IsOutboxTable(table) {
@@ -65,7 +66,8 @@ func withTextKeys(timer json.RawMessage) json.RawMessage {
 	return timer
 }
 
-// cutKeys returns the result of withTextKeys without its keys, and those keys.
+// cutKeys takes a timer's JSON from withTextKeys, and returns it without the field "keys", together
+// with those keys. If it has none, cutKeys returns it unchanged.
 func cutKeys(timer json.RawMessage) (rest json.RawMessage, keys []string) {
 	var fields map[string]json.RawMessage
 	if json.Unmarshal(timer, &fields) != nil || json.Unmarshal(fields["keys"], &keys) != nil {

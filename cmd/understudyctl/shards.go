@@ -146,6 +146,8 @@ init lists the methods that behave differently in a sharded service, and asks fo
 	return cmd
 }
 
+// describeInit writes the plan of shards init: the number of slots of each group in the first shard
+// map, and the methods whose calls are restricted once the service is sharded.
 func describeInit(w io.Writer, l *mover.Layout, first election.ShardMap) {
 	if !l.Map.IsZero() {
 		fmt.Fprintf(w, "%s already has a shard map, which stays as it is; use balance to add groups.\n", l.Service)
@@ -278,6 +280,8 @@ move. drain reports them, and its exit code is then 4; run it again until it is 
 	return cmd
 }
 
+// drain moves all slots away from the groups, and prints the new layout. It returns errDegraded if
+// such a group still has work that would be lost if the operator stopped it now.
 func (r *shardsRun) drain(ctx context.Context, groups []string) error {
 	l, err := r.Drain(ctx, groups...)
 	if err == nil {

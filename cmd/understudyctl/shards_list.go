@@ -79,6 +79,8 @@ type keyLocation struct {
 	Slot       int
 }
 
+// list asks every group for its slots, and returns the result of shards list. It also locates each
+// of the stored keys.
 func (r *shardsRun) list(ctx context.Context, keys []string) (*shardList, error) {
 	l, err := r.Survey(ctx, true)
 	if err == nil {

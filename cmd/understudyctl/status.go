@@ -251,6 +251,7 @@ func (g *group) statusOf(ctx context.Context, r election.Replica) (*replica.Stat
 	return s, nil
 }
 
+// requestStatus asks the peer port of r for its status.
 func (g *group) requestStatus(ctx context.Context, r election.Replica) (resp *pb.StatusResponse, err error) {
 	err = g.callAdmin(r, func(c pb.AdminClient) (err error) {
 		resp, err = c.Status(ctx, &pb.StatusRequest{Group: g.name})

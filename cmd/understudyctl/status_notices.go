@@ -97,6 +97,7 @@ func (s *groupStatus) upgradeAdvice() string {
 	next := s.Protocol + 1
 	isKnown := next <= wire.Protocol
 
+	// Advise to upgrade the clients first, unless this build knows that they can stay as they are.
 	clients := "once all Go clients are upgraded,"
 	if isKnown && wire.ClientProtocolOf(next) == s.ClientProtocol {
 		clients = "the clients need no upgrade, so"
@@ -129,6 +130,9 @@ func (s *groupStatus) serviceNotices() (n notices) {
 			count(st.Timers.Dead, "timer", "timers"), count(st.Outbox.Dead, "one-way call", "one-way calls"),
 			shellWord(s.Group))
 	}
+
+	// After a rollback, the group stores (carries) the timers that only the newer release declares,
+	// but cannot fire them.
 	if c := st.Carried; c != nil && c.OverdueTimers > 0 {
 		n.add(severityWarning, "%s overdue in carried tables; deploy a release that declares them",
 			count(c.OverdueTimers, "timer or task is", "timers or tasks are"))
@@ -192,8 +196,9 @@ func (s *groupStatus) taskNotices(t replica.TaskStatus) (n notices) {
 	return n
 }
 
-// describeFailingTask says when a task is retried. The delay grows to two hours, for which its
-// last error stays although the operator may have repaired the cause.
+// describeFailingTask says when a failing task is retried, where to find its errors, and how to
+// retry it now. The delay grows to two hours, so an operator who has repaired the cause would
+// otherwise see the old error for that long.
 func (s *groupStatus) describeFailingTask(t replica.TaskStatus) string {
 	retry := "retries by itself"
 	if !t.NextRetryAt.IsZero() {

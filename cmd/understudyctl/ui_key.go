@@ -20,14 +20,20 @@ type pageKeyPart struct {
 	IsEscaped bool `json:",omitempty"` // Text is a Go string literal, because a browser cannot show the part
 }
 
-// newPageKey returns nil for the empty key.
+// newPageKey splits a stored key into its names and integers for the status page. It returns nil
+// for the empty key.
 func newPageKey(key string) *pageKey {
 	if key == "" {
 		return nil
 	}
 
-	// Such a character is invisible, or makes the name look like another by reordering it.
-	misleads := func(r rune) bool { return (unicode.IsControl(r) && r != '\t') || unicode.Is(unicode.Bidi_Control, r) }
+	// Escape a name with a character that would make it look like another name.
+	misleads := func(r rune) bool {
+		isInvisible := unicode.IsControl(r) && r != '\t'
+		reordersText := unicode.Is(unicode.Bidi_Control, r)
+		return isInvisible || reordersText
+	}
+
 	k := &pageKey{Argument: keyWord(key)}
 	for _, part := range keytext.Split(key) {
 		isEscaped := !utf8.ValidString(part.Text) || strings.ContainsFunc(part.Text, misleads)

@@ -299,6 +299,8 @@ func newPageGroup(name string, s *sample[polledGroup]) (g pageGroup) {
 	if err := s.value.storeErr; err != nil {
 		g.Notices.add(severityWarning, "%v", err)
 	}
+
+	// The page shows figures in cards of their own, so omit the notices that only repeat them.
 	isOnACard := func(n notice) bool { return n.Severity == severityFigure }
 	g.Notices = append(g.Notices, slices.DeleteFunc(g.notices(), isOnACard)...)
 

@@ -34,6 +34,8 @@ type pageRow struct {
 	Holds    []*pageKey `json:"holds,omitempty"` // the keys of a timer's handler, which Value then lacks
 }
 
+// newPageRow prepares a row of the given table for the status page. It takes the keys that a
+// timer's handler locks out of the value, so that the page can show them like other keys.
 func newPageRow(table string, r row) pageRow {
 	shown := pageRow{row: r, ShownKey: newPageKey(string(r.key))}
 	if tables.IsTimerTable(table) {
@@ -46,7 +48,9 @@ func newPageRow(table string, r row) pageRow {
 	return shown
 }
 
-// browse returns the group's tables or, if the query names one, a page of its rows.
+// browse answers the status page's request for data. It returns the group's tables or, if the query
+// names one, a page of its rows. The parameter key is a text to search for, and after is the last
+// key of the previous page, in base64.
 func (g *group) browse(ctx context.Context, query url.Values) (any, error) {
 	s := &liveSource{group: g, alone: true}
 	defer s.close()
@@ -67,6 +71,8 @@ func (g *group) browse(ctx context.Context, query url.Values) (any, error) {
 	if err != nil {
 		return nil, err
 	}
+
+	// A shard refuses the keys of other shards. Tell the operator which groups have those.
 	var elsewhere []string
 	if result.refused != nil {
 		elsewhere = otherOwners(result.refused, g.name, g.serviceMap(ctx))
@@ -80,8 +86,9 @@ func (g *group) browse(ctx context.Context, query url.Values) (any, error) {
 	return page, err
 }
 
-// searchPage returns the keys that match a search of the page. That also accepts a key which was
-// copied from the page, and so has the quotes for a shell.
+// searchPage returns the keys that match the text in the status page's search box. The text may
+// have been copied from a command on the page, so searchPage also tries it without the quotes for a
+// shell.
 func searchPage(p tableProbe, text string) (keySearch, error) {
 	result, err := searchKey(text, p.hasRowsAtOrBelow, p.hasRowsBelow)
 	unquoted, isQuoted := unquoteForShell(text)
@@ -104,8 +111,8 @@ func outermost(keys []string) (outer []string) {
 	return outer
 }
 
-// readPage returns the rows at and below each of keys in turn, from the one that follows after.
-// The empty key stands for the whole table.
+// readPage returns one page of the rows at and below each of keys in turn. It starts after the row
+// whose key is after, unless that is empty. The empty key stands for the whole table.
 func readPage(ctx context.Context, s source, table string, keys []string, after string) (page rowPage, _ error) {
 	add := func(r row) error {
 		page.Rows = append(page.Rows, newPageRow(table, r))
@@ -121,6 +128,7 @@ func readPage(ctx context.Context, s source, table string, keys []string, after 
 			continue
 		}
 
+		// A scan omits the row at the key itself, so read that first.
 		if key != "" && after == "" {
 			own := &pb.InspectRequest{Table: table, Key: []byte(key), Exact: true}
 			if _, err := scanRows(ctx, s, own, 1, add); err != nil {

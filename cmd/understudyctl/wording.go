@@ -41,7 +41,8 @@ func quoteForShell(text string) string {
 	return "'" + strings.ReplaceAll(text, "'", `'\''`) + "'"
 }
 
-// unquoteForShell is the inverse of quoteForShell. ok is false if that cannot have returned word.
+// unquoteForShell is the inverse of quoteForShell for a text that is not empty. ok is false if word
+// is not a result of quoteForShell.
 func unquoteForShell(word string) (text string, ok bool) {
 	if len(word) <= len(`""`) {
 		return "", false

@@ -27,7 +27,8 @@ const viewRemedy = "compute the value in the handler and store it in the row; " 
 // scanOptions lists the functions that return an understudy.ScanOption.
 var scanOptions = []string{"Equal", "After", "Before", "Reverse"}
 
-// checkScanOptions reports each argument of a scan that a later option of its kind replaces.
+// checkScanOptions reports an option of a table scan that has no effect, because a later option of
+// the same kind replaces it. For example, Equal(a), Equal(b) does not mean Equal(a, b).
 func (s *scanner) checkScanOptions(call *ast.CallExpr) {
 	if !isOwn(s.Pass) || !strings.HasPrefix(calleeName(s.Pass, call), "(*"+rootPackage+".") {
 		return
