@@ -35,6 +35,8 @@ func (x *Index[V]) Page(
 	return x.table.page(ctx, q, tables.PageRequest{Size: int(size), Token: token}, opts)
 }
 
+// page implements the methods Page of a table and of an index. q selects the rows, and opts narrow
+// it.
 func (t *Table[V]) page(ctx context.Context, q tables.Query, req tables.PageRequest, opts []ScanOption) ([]V, string) {
 	applyScanOptions(&q, opts)
 	messages, next := t.tx(ctx).Page(q, req, t.newValue)

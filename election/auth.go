@@ -95,7 +95,8 @@ func (a *authenticator) needsLogin() bool {
 	return a.login.err != nil && time.Now().After(a.login.retryAt)
 }
 
-// logIn performs l.
+// logIn requests a token from etcd, stores the result in l, and closes l.done. doublings grows with
+// the consecutive failures, and scales both the timeout and the delay before the next attempt.
 func (a *authenticator) logIn(ctx context.Context, l *login, doublings int) {
 	ctx, cancel := context.WithTimeout(ctx, loginTimeout<<doublings)
 	defer cancel()

@@ -11,6 +11,9 @@ import (
 
 // ProbeWrite sends a write whose condition never holds. etcd checks its alarms and the permissions
 // first, so a full etcd refuses the write, and a healthy one stores nothing.
+//
+// refusal is the write's error. ok is false if etcd cannot be read either, so that the probe shows
+// nothing.
 func (e *etcd) ProbeWrite(ctx context.Context) (ok bool, refusal error) {
 	// A write that fails in an outage or an election is no refusal. The replica reports those by
 	// its own reads.

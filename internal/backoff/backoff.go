@@ -21,7 +21,7 @@ type Exponential struct {
 // Reset restarts the sequence at Base.
 func (b *Exponential) Reset() { b.last = 0 }
 
-// Next returns the next delay.
+// Next returns the next delay: twice the previous one, from Base up to Max, with a jitter of 20%.
 func (b *Exponential) Next() time.Duration {
 	b.last = min(max(2*b.last, b.Base), b.Max)
 	if b.Seed == 0 {

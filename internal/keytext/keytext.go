@@ -49,7 +49,8 @@ func Split(key string) []Part {
 	return splitExactly(key)
 }
 
-// splitExactly is like Split, but returns the key of an event as a Path.
+// splitExactly is like Split, but returns the key of an event as a Path. It does so for every key
+// with a segment that understudy.Key cannot have produced.
 func splitExactly(key string) (parts []Part) {
 	for segment := range strings.SplitSeq(key, "/") {
 		names := tables.SplitKey(segment)
@@ -61,7 +62,8 @@ func splitExactly(key string) (parts []Part) {
 	return parts
 }
 
-// partOf returns an Integer if name is the stored form of one, and otherwise a Name.
+// partOf returns an Integer if name is the stored form of one, and otherwise a Name. understudy.Key
+// stores an integer with a fixed number of digits, so that keys sort numerically.
 func partOf(name string) Part {
 	digits, isNegative := strings.CutPrefix(name, "-")
 	n, err := strconv.ParseUint(digits, 10, 64)
@@ -73,6 +75,8 @@ func partOf(name string) Part {
 	if isNegative { // the digits are the two's complement
 		text = "#" + strconv.FormatInt(int64(n), 10)
 	}
+
+	// A name such as "7" parses as a number too, but is not the stored form of that number.
 	if segment, _ := integerSegment(text); segment != name {
 		return Part{Name, name}
 	}
@@ -98,7 +102,8 @@ func Exact(key string) string { return join(splitExactly(key)) }
 // Unambiguous returns a text for which a Query has no other meaning than key.
 func Unambiguous(key string) string { return pathPrefix + strconv.Quote(key) }
 
-// join returns the text from which Parse returns the key with the given parts.
+// join returns the text for a key with the given parts. It quotes whatever Parse would otherwise
+// read as another key.
 func join(parts []Part) string {
 	first := parts[0]
 	if first.Kind == Path {
@@ -111,7 +116,8 @@ func join(parts []Part) string {
 	var texts []string
 	for i, p := range parts {
 		startsLikeFlag := i == 0 && looksLikeFlag(p.Text)
-		if p.Kind == Name && (needsQuotes(p.Text) || startsLikeFlag) {
+		isAmbiguous := needsQuotes(p.Text) || startsLikeFlag
+		if p.Kind == Name && isAmbiguous {
 			p.Text = strconv.Quote(p.Text)
 		}
 		texts = append(texts, p.Text)
@@ -126,14 +132,18 @@ func join(parts []Part) string {
 	return shown
 }
 
-// IsArgument reports whether a command that receives a stored key as it is takes it for that key.
+// IsArgument reports whether a stored key can be passed to a command as it is: the command neither
+// takes it for a flag, nor parses it as another key.
 func IsArgument(key string) bool { return !looksLikeFlag(key) && Parse(key) == key }
 
 // looksLikeFlag reports whether a command would take text for a flag. The quotes of a shell do not
 // prevent that, so a user with the name --limit=0 could make an operator's scan print all rows.
 func looksLikeFlag(text string) bool { return strings.HasPrefix(text, "-") }
 
-// AsEvent returns the key of the event that Show shows like key, if key ends with an integer.
+// AsEvent reads a key that ends with an unsigned integer as an event of a topic. Show prints the
+// row "orders / #7" and event 7 of the key "orders" alike, but their stored keys differ. AsEvent
+// returns the stored keys of "orders" and of that event. ok is false if key does not end with such
+// an integer.
 func AsEvent(key string) (topicKey, eventKey string, ok bool) {
 	topicKey, number, ok := cutEvent(key, "/")
 	return topicKey, topicKey + tables.EventSeparator + number, ok
@@ -150,7 +160,8 @@ func cutEvent(key, separator string) (topicKey, number string, ok bool) {
 	return key[:i], number, err == nil && tables.Key(n) == number
 }
 
-// needsQuotes reports whether a reader or Parse would mistake a name that has none.
+// needsQuotes reports whether a reader or Parse would mistake name for something else, unless it is
+// quoted.
 func needsQuotes(name string) bool {
 	_, looksLikeInteger := integerSegment(name)
 	looksQuoted := strings.HasPrefix(name, `"`) || strings.HasPrefix(name, `#"`) ||
@@ -165,7 +176,8 @@ func isLegible(text string) bool {
 	return utf8.ValidString(text) && !strings.ContainsFunc(text, isHidden) && strings.TrimSpace(text) == text
 }
 
-// integerSegment returns the segment for text, if that has the form #N.
+// integerSegment returns the stored form of the integer in a text such as #7. ok is false for any
+// other text.
 func integerSegment(text string) (segment string, ok bool) {
 	digits, ok := strings.CutPrefix(text, "#")
 	if !ok {
@@ -216,7 +228,8 @@ func parseShown(text string) string {
 	return strings.Join(segments, "/")
 }
 
-// cutShown is like strings.Cut at the separator that ends the first name, whose segment it returns.
+// cutShown parses the first name or integer of a result of Show. It returns that part's stored
+// form, and the text after the separator. more is false if it was the last part.
 func cutShown(text string) (segment, rest string, more bool) {
 	if name, rest, more, ok := cutQuoted(text, nameSeparator); ok {
 		return tables.Key(name), rest, more
@@ -239,7 +252,8 @@ func cutQuoted(text, separator string) (name, rest string, more, ok bool) {
 	quoted, _ := strconv.QuotedPrefix(text) // Unquote fails too
 	name, err := strconv.Unquote(quoted)
 	rest, more = strings.CutPrefix(text[len(quoted):], separator)
-	return name, rest, more, err == nil && (more || rest == "")
+	endsPart := more || rest == ""
+	return name, rest, more, err == nil && endsPart
 }
 
 // parsePath is Parse for a stored path.
@@ -253,7 +267,9 @@ func parsePath(text string) string {
 	return strings.Join(segments, "/")
 }
 
-// cutSegment is like strings.Cut at the slash that ends the first segment, which it formats.
+// cutSegment parses the first segment of a stored path, which may use the forms #N, #"name" and ##.
+// It returns that segment's stored form, and the text after the slash. more is false if it was the
+// last segment.
 func cutSegment(text string) (segment, rest string, more bool) {
 	if marked, ok := strings.CutPrefix(text, "#"); ok {
 		if name, rest, more, ok := cutQuoted(marked, "/"); ok {

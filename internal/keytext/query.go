@@ -50,6 +50,7 @@ func NewQuery(text string) *Query {
 		q.whole = append(q.whole, event)
 	}
 
+	// Add the ways to split the text at its slashes.
 	if len(text) <= maxTextBytes && strings.Count(text, "/") <= maxSlashes {
 		pieces := strings.Split(text, "/")
 		for first := range pieces {
@@ -59,7 +60,9 @@ func NewQuery(text string) *Query {
 	return q
 }
 
-// stepsFrom returns the steps that begin with pieces[first]. Slashes separate the text's pieces.
+// stepsFrom returns the ways to read one segment of a key that begins with pieces[first], where
+// pieces is the text split at its slashes. For BTC/USD/7 and first 0, the segment can be BTC,
+// BTC/USD or BTC/USD/7.
 func stepsFrom(pieces []string, first int) (steps []step) {
 	for next := first + 1; next <= len(pieces); next++ {
 		rest := pieces[next:]
@@ -88,7 +91,8 @@ func stepsFrom(pieces []string, first int) (steps []step) {
 	return steps
 }
 
-// segmentsOf returns the segments for which the spellings of one part can stand, each once.
+// segmentsOf returns the stored segments that the given spellings of one part of a key can mean,
+// each once: a name, an integer, or a name in quotes.
 func segmentsOf(spellings ...string) (segments []string) {
 	for _, text := range spellings {
 		// An accent can be part of its letter or follow it, and the two forms look alike.
@@ -118,6 +122,8 @@ func (q *Query) Meanings(isParent func(key string) bool) []string {
 		for _, parent := range parents[i] {
 			for _, s := range steps {
 				key := parent + s.segment
+
+				// The step completes a key, which may also stand for an event of a topic.
 				if s.next == 0 {
 					keys = append(keys, key)
 					if _, event, ok := AsEvent(key); ok {
@@ -126,6 +132,8 @@ func (q *Query) Meanings(isParent func(key string) bool) []string {
 					continue
 				}
 
+				// Otherwise the text continues below key. Follow it only if the caller has rows
+				// there.
 				if _, isKnown := verdicts[key]; !isKnown {
 					verdicts[key] = tables.CheckKey(key) == nil && isParent(key)
 				}

@@ -17,13 +17,15 @@ import (
 // Nothing less shows a rollback. A release that has forgotten or renamed a table, and that of
 // another service, also lack tables of the record, and may add none.
 
-// MayCarry reports whether release may lack tables and methods of record.
+// MayCarry reports whether release may join a group with the given schema record although it lacks
+// some of its tables and methods. It then carries those tables: it stores their rows without
+// declaring them. Only a release that the group has run before may do so, as in a rollback.
 func MayCarry(record, release *pb.Schema) bool {
 	return hasRun(record, release) && findFormerTimer(record, release) == ""
 }
 
-// findFormerTimer returns the name of a task of record that release declares as a timer, or "".
-// Both use one table, so release would run its timer's handler in place of the task.
+// findFormerTimer returns the name of a task in record that release still declares as a plain
+// timer, or "". Both use one table, so release would run its timer's handler in place of the task.
 func findFormerTimer(record, release *pb.Schema) string {
 	for _, t := range record.GetTables() {
 		name := t.GetName()
@@ -41,11 +43,12 @@ func hasRun(record, release *pb.Schema) bool {
 	return len(earlier) > 0 && slices.Contains(earlier, Fingerprint(release))
 }
 
-// Fingerprint hashes the names that s declares. Of a record, it is that of the latest primary, less
-// the migrations that have not started. Groups store the result, so it can never change.
+// Fingerprint identifies a release by a hash of the names of its tables, methods and migrations.
+// The fingerprint of a group's record is that of its latest primary, less the migrations that have
+// not started. Groups store the result, so the computation can never change.
 //
-// Without the methods, another service whose tables are a subset could start. Without the
-// migrations, one could finish beside a carried table, which it would never convert.
+// If it omitted the methods, another service whose tables are a subset could join the group. If it
+// omitted the migrations, one could finish beside a carried table, which it would never convert.
 func Fingerprint(s *pb.Schema) uint64 {
 	var names []string
 	for _, t := range s.GetTables() {
@@ -68,7 +71,9 @@ func Fingerprint(s *pb.Schema) uint64 {
 	return binary.BigEndian.Uint64(hash.Sum(nil))
 }
 
-// Remember returns release with the fingerprint of record, if merging it replaces other names.
+// Remember returns what release merges into record when it becomes the primary. If its names differ
+// from those of the release that it replaces, the result lists that one as an earlier release, so
+// that the group can be rolled back to it. Otherwise it is release itself.
 func Remember(record, release *pb.Schema) *pb.Schema {
 	replaced := Fingerprint(record)
 	if replaced == Fingerprint(Merge(record, release)) {
@@ -125,20 +130,22 @@ func CarriedTables(record, release *pb.Schema) (names []string) {
 	return names
 }
 
-// AddSource returns what the target of a move merges into its record. It adds the fields that the
-// rows of source may have, and the releases that source has run, so that a shard that was added
-// after an upgrade can be rolled back with the others.
+// AddSource returns the schema that the target of a move of slots merges into its record. source is
+// the record of the group that the rows come from. AddSource adds the fields that those rows may
+// have, and the releases that source has run, so that a shard that was added after an upgrade can
+// be rolled back with the others.
 func AddSource(record, source *pb.Schema) *pb.Schema {
 	own := Fingerprint(record)
 	next := Merge(source, record)
 
-	// The next primary with other names remembers this one. Until then, an ordinary move needs no
-	// entry that changes the record.
+	// The source lists its current release too. Omit it if the target runs the same, or every move
+	// would change the record. Remember adds it when another release replaces it.
 	next.EarlierReleases = slices.DeleteFunc(next.GetEarlierReleases(), func(f uint64) bool { return f == own })
 	return next
 }
 
-// WithoutKeyedRequests returns release as a group stores it before format.CarryProtocol.
+// WithoutKeyedRequests returns a copy of release without the types of its requests, which a group
+// cannot store before format.CarryProtocol.
 func WithoutKeyedRequests(release *pb.Schema) *pb.Schema {
 	earlier := shallowCopy(release)
 	earlier.KeyedRequests = nil

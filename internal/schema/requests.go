@@ -9,8 +9,9 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// DescribeRequests returns the value of Schema.keyed_requests for the given types of requests, by
-// full method name.
+// DescribeRequests encodes the request types of the methods that have keys, given by full method
+// name. A group stores the result, so that a release that lacks such a method can still find the
+// keys of its logged calls.
 func DescribeRequests(requests map[string]protoreflect.MessageDescriptor) *pb.KeyedRequests {
 	if len(requests) == 0 {
 		return nil

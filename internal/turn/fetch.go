@@ -23,21 +23,23 @@ var errCannotFetch = status.Error(codes.FailedPrecondition,
 	"understudy: only the ordinary handler of a unary call can use Fetch; in a timer, in done or in a one-way "+
 		"method, start a Task; in a deterministic handler, use SideEffect")
 
-// UseState must precede each use of the state by the turn's handler.
+// UseState must be called before the handler uses rows or the time. It forbids a later
+// understudy.Fetch, which would unlock the keys, and fails the call during one.
 func (t *Turn) UseState() {
 	if t.Fetcher != nil {
 		t.Fetcher.UseState()
 	}
 }
 
-// Fetch implements understudy.Fetch for a handler that may write. After an error, the call fails
-// whatever the handler does.
+// Fetch implements understudy.Fetch for a handler that may write: it calls f while the handler's
+// keys are unlocked. If the handler is not of a kind that can do so, Fetch fails its transaction.
+// After an error, the call thus fails whatever the handler does.
 func (t *Turn) Fetch(f func()) error {
 	switch {
 	case t.Tx == nil: // the service has no tables
 		t.Effects.Transact(func(tx *tables.Tx) { tx.Fail(errCannotFetch) })
 		return errCannotFetch
-	case t.Fetcher == nil:
+	case t.Fetcher == nil: // for example, the handler is deterministic, or is that of a timer
 		t.Tx.Fail(errCannotFetch)
 	case t.Tx.CheckOpen() == nil: // otherwise the answer could not be used
 		t.Fetcher.Fetch(f)
