@@ -151,6 +151,8 @@ func (c Config) connectCallees(o *options, dial dialFunc) (disconnect func(), _ 
 	}, errors.Join(p...)
 }
 
+// connectCallee dials the service that callee names, and stores the connection in callee, for the
+// handlers' calls. It fails if callee is connected already.
 func (c Config) connectCallee(callee *Callee, o *options, dial dialFunc) (*grpc.ClientConn, error) {
 	if callee == nil {
 		return nil, errors.New("a callee is nil; create it with NewCallee")

@@ -62,7 +62,8 @@ type commandLine struct {
 // use [Config.Parse].
 func ParseFlags(service string) Config { return parseFlags(service, nil) }
 
-// parseFlags is ParseFlags for a caller that has read variables of its own, with the result err.
+// parseFlags implements ParseFlags. err is nil, or a problem that the caller has found in the
+// environment variables for its own flags. It is reported together with the others.
 func parseFlags(service string, err error) Config {
 	flag.Usage = func() {
 		fmt.Fprintf(flag.CommandLine.Output(), usage, filepath.Base(os.Args[0]), service)
@@ -89,7 +90,8 @@ func parseFlags(service string, err error) Config {
 // isExport reports whether the process runs the command export.
 func (c Config) isExport() bool { return c.commandLine != nil && c.commandLine.export != nil }
 
-// withUsageHint adds to the problems of a command line where to look for their causes.
+// withUsageHint extends the error of an invalid configuration. It lists the environment variables
+// that set flags, and points to -help.
 func withUsageHint(err error) error {
 	// The problems name flags, which the user may never have passed.
 	own := new(flag.FlagSet)
@@ -170,6 +172,7 @@ const (
 	exitInvalidConfig = 2
 )
 
+// exit prints err to standard error, and ends the process.
 func exit(code int, err error) {
 	fmt.Fprintln(os.Stderr, err)
 	os.Exit(code)

@@ -68,10 +68,13 @@ func declareExport(flags *flag.FlagSet) *exportCommand {
 	return x
 }
 
-// run writes the file.
+// run performs the command export. It executes the archive's log with the registered handlers up to
+// the chosen point, and writes the resulting state to a snapshot file.
 func (x *exportCommand) run(
 	ctx context.Context, c Config, kind replica.Kind, register func(grpc.ServiceRegistrar), o options,
 ) error {
+	// The handlers need their callees to be connected, but a replay takes the results of their
+	// calls from the log.
 	disconnect, err := c.connectCallees(&o, dialOffline)
 	defer disconnect()
 	o.problems.AddIf(err != nil, "%w", err)

@@ -23,6 +23,7 @@ type hiddenOptions struct {
 	options any // an *options
 }
 
+// newOption returns an Option that calls set.
 func newOption(set func(*options)) Option {
 	return func(h *hiddenOptions) { set(h.options.(*options)) }
 }
@@ -47,6 +48,8 @@ type options struct {
 	problems    settings.Problems // found before New, which reports them with its own
 }
 
+// newOptions applies opts to the defaults. If c comes from ParseFlags, the result also has the
+// problems of the command line, and prints to standard output.
 func (c Config) newOptions(opts []Option) options {
 	o := options{banner: os.Stderr}
 	if line := c.commandLine; line != nil {

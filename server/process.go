@@ -29,8 +29,9 @@ import (
 // GiB after the replica. bbolt maps and locks its file, so give it an Options.Timeout of a minute.
 func WithProcessTuning() Option { return newOption(func(o *options) { o.tunesProcess = true }) }
 
-// tuneProcess implements WithProcessTuning. It must precede the replica, whose default limits
-// derive from the memory limit, and whose ports and journal the holder must never have open.
+// tuneProcess implements WithProcessTuning. It must run before the replica is created, whose
+// default limits derive from the memory limit. And the process memory-holder must not inherit the
+// replica's ports and journal, or it would keep them open after a crash.
 func (c Config) tuneProcess() {
 	limitMemory()
 	if isProductionReplica := c.isReplica() && !c.Dev; isProductionReplica {

@@ -65,11 +65,15 @@ func (n *Node) openReplica() error {
 		return err
 	}
 
+	// Later options override earlier ones: first the defaults, then the program's, then the
+	// settings.
 	opts := append(c.defaultReplicaOptions(location), o.replica...)
 	acceptPeers := c.acceptPeers(creds, location.Certificates, &o)
 	opts = append(opts, replica.WithPeerListener(lis.peers, creds.dialPeers, acceptPeers),
 		replica.WithHealthServer(m.health), replica.WithFailoverHook(m.observer.Failover))
 	opts = append(opts, c.replicaOptions(location, lis.clients.Addr().String())...)
+
+	// Without client certificates, only the program can keep strangers from opening sessions.
 	if c.admitsStrangers() && !o.allowsOpenSessions {
 		opts = append(opts, replica.WithRequiredSessionAuth())
 	}
@@ -106,7 +110,8 @@ func (n *Node) openReplica() error {
 	return nil
 }
 
-// serveReplica completes s, and serves until ctx ends or the replica fails.
+// serveReplica adds the health and reflection services to s, runs the start hooks, and serves until
+// ctx ends or the replica fails.
 func (n *Node) serveReplica(ctx context.Context, s *grpc.Server) error {
 	// gRPC ends the process if a service is registered twice.
 	services := slices.Collect(maps.Keys(s.GetServiceInfo()))
@@ -130,6 +135,8 @@ func isReflectionService(name string) bool { return strings.HasPrefix(name, "grp
 
 // checkReplica returns the errors of replica.New. The real replica needs the ports and the journal,
 // which an invalid configuration must not open, so this creates one that never serves.
+//
+// isLocated is false if the settings for the store are invalid, so that location is unusable.
 func (c Config) checkReplica(kind replica.Kind, o options, location settings.Location, isLocated bool) error {
 	if !isLocated || location.Seeds != nil { // another check has reported the cause
 		location = settings.Location{Target: "/unknown", Store: memory.NewStore()}
@@ -171,6 +178,8 @@ func (c Config) replicaOptions(location settings.Location, clients string) (opts
 			opts = append(opts, option)
 		}
 	}
+
+	// If -advertise names only a host, add the port of the listener.
 	advertise := c.Advertise
 	if advertise == settings.Host(advertise) {
 		_, port, _ := net.SplitHostPort(clients)
@@ -204,6 +213,9 @@ func (c Config) serve(ctx context.Context, r *replica.Replica, s *grpc.Server, l
 	if stopping.Err() != nil {
 		_ = r.Stop(stopping) // with a context that is done, it cuts the graceful stop short
 	}
+
+	// ErrLastInSync warns that no other replica has the state, which a development group is meant
+	// to lose.
 	if c.Dev && errors.Is(err, replica.ErrLastInSync) {
 		err = nil
 	}
@@ -230,6 +242,7 @@ func (c Config) listen(files *fileGuard) (l listeners, _ error) {
 	return l, errors.Join(p...)
 }
 
+// close closes the ports that are open.
 func (l listeners) close() {
 	for _, lis := range []net.Listener{l.clients, l.peers, l.monitoring} {
 		if lis != nil {

@@ -32,7 +32,8 @@ Go clients need: UNDERSTUDY_DEV=true UNDERSTUDY_SEEDS=%[2]s
 // isStandalone reports whether the replica is its own store; see Config.
 func (c Config) isStandalone() bool { return c.Dev && !settings.Common(c.Config).HasStore() }
 
-// makeStandalone gives the replica a store in memory, and makes it print the banner once it serves.
+// makeStandalone configures the replica to run alone, for go run . -dev without etcd. It gives the
+// replica a store in memory, and makes it print its address and a call to try once it serves.
 func (n *Node) makeStandalone() {
 	c := &n.config
 	o := &n.options
@@ -102,6 +103,7 @@ func suggestCall(services []string) string {
 	return "METHOD '{}'"
 }
 
+// isLibraryService reports whether name is a service of gRPC or of Understudy, and not the user's.
 func isLibraryService(name string) bool {
 	return strings.HasPrefix(name, "grpc.health.") || isReflectionService(name) ||
 		strings.HasPrefix(name, "understudy.v1.")

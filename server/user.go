@@ -61,9 +61,12 @@ type statusError interface {
 	GRPCStatus() *status.Status
 }
 
-// newSessionCheck returns the function for replica.WithSessionAuth. authenticate was written for a
-// chain whose earlier interceptors may mask its errors. One of those can quote a secret, for
-// example the URL of the users' database, and its caller is not even authenticated.
+// newSessionCheck returns the function for replica.WithSessionAuth. It calls authenticate, and
+// passes on the text of an error only if its code is Unauthenticated or PermissionDenied.
+//
+// authenticate was written for a chain whose earlier interceptors may mask its errors, and none of
+// them runs here. An error can quote a secret, for example the URL of the users' database, and its
+// recipient is not even authenticated.
 func newSessionCheck(
 	authenticate func(context.Context) (context.Context, error), log *logs.Logger,
 ) func(context.Context) error {

@@ -48,14 +48,17 @@ var viewMethods = []testservice.Method{
 	testservice.Unary("RankedPage", (*service).rankedPage).ReadOnly(),
 }
 
+// rankOf is the function of the computed indexes. It sorts the jobs by descending priority.
 func rankOf(_ understudy.Path, j *jobs.Job) (int64, bool) { return -int64(j.Priority), true }
 
+// classOf is the function of the sums. It groups the jobs into classes, and adds up their
+// priorities.
 func classOf(_ understudy.Path, j *jobs.Job) (uint32, int64, bool) {
 	return j.Priority % classes, int64(j.Priority), true
 }
 
-// rewrite returns a method that gives other priorities to the rows from its request onwards. That
-// moves their entries, and changes their groups.
+// rewrite returns a method that gives new priorities to RewrittenRows jobs, starting with the one
+// in its request. That changes their positions in an index, and their groups in a sum.
 func rewrite(name string, table *understudy.Table[*jobs.Job]) testservice.Method {
 	return testservice.Unary(name, func(_ *service, ctx context.Context, first *jobs.Job) (*jobs.Reply, error) {
 		for i := range uint32(RewrittenRows) {
@@ -77,6 +80,8 @@ func (*service) total(ctx context.Context, j *jobs.Job) (*jobs.Batch, error) {
 	return countOf(allTotals.Get(ctx, "", j.Priority%classes))
 }
 
+// countOf returns the reply with the count of t. It fails for an empty group, because the benchmark
+// would then measure a read of nothing.
 func countOf(t understudy.Total) (*jobs.Batch, error) {
 	if t.Count == 0 {
 		return nil, errMissing

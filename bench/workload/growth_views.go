@@ -17,6 +17,7 @@ import (
 // viewCommitsPart compares its operations with its first one.
 const viewCommitsPart = "view-commits"
 
+// measureViews measures the reads of views in an unsharded service with the given number of rows.
 func (t *growthTrial) measureViews(ctx context.Context, rows int) error {
 	s, err := t.startFilled(ctx, "FillReported", rows)
 	if err != nil {
@@ -25,7 +26,8 @@ func (t *growthTrial) measureViews(ctx context.Context, rows int) error {
 	return t.readViews(ctx, s, rows)
 }
 
-// measureShardViews reads the views of a shard that has given one slot with rows to another.
+// measureShardViews is like measureViews for a shard. It first moves one slot with rows to another
+// shard, because a read of a sum must exclude the slots that have left.
 func (t *growthTrial) measureShardViews(ctx context.Context, rows int) error {
 	const key = "moving"
 	s, _, err := t.startShards(ctx)
@@ -95,6 +97,8 @@ func (t *growthTrial) measureViewCommits(ctx context.Context, rows int) error {
 			if err != nil {
 				return err
 			}
+
+			// measure has appended its result. Accumulate the mean of the rounds.
 			sums[i] = growthResult{table.operation, sums[i].each + t.results[len(t.results)-1].each/rounds}
 		}
 	}
@@ -109,7 +113,8 @@ func drawRewrite(rows int) *jobs.Job {
 	return &jobs.Job{Queue: queueName(queue), Id: uint64(id), Priority: rand.Uint32N(1000)}
 }
 
-// printViewRatios prints what each write of viewCommitsPart costs in relation to the first.
+// printViewRatios prints the CPU time of a write with each kind of view, relative to the first row
+// of viewCommitsPart, which is a write with a plain index.
 func (g *growth) printViewRatios() {
 	var base *growthRow
 	for _, r := range g.rows {
