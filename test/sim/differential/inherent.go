@@ -74,7 +74,7 @@ var (
 	}
 	repeatedHandler = Difference{
 		"A server interceptor can run only a read or a failed ordinary handler again. A replicated one must " +
-			"neither repeat an ordinary handler nor hide its error.",
+			"neither repeat a unary write to tables nor hide its error.",
 		"A call commits one run.",
 	}
 	ownRejection = Difference{

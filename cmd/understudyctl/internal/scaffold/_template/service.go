@@ -17,7 +17,8 @@ var counts = understudy.NewTable[*pb.Count]("counts")
 // A topic numbers the events of each key. This one keeps the newest 100.
 var greetings = understudy.NewTopic[*pb.Greeting]("greetings", "number", 100)
 
-// declarations lists all tables, indexes, topics, timers, tasks and migrations, for main and tests.
+// declarations lists all tables, indexes, views, topics, timers, tasks and migrations, for main and
+// the tests.
 var declarations = []understudy.Declaration{counts, greetings}
 
 // register registers the gRPC services. main and the tests share it.
