@@ -43,6 +43,12 @@ func Truncate(text string) string {
 	return strings.ToValidUTF8(text[:maxLen], "") + "…"
 }
 
+// TruncateStack limits a goroutine's stack trace to 16 KiB, which keeps the innermost frames.
+func TruncateStack(stack []byte) string {
+	const maxLen = 16 << 10
+	return string(stack[:min(len(stack), maxLen)])
+}
+
 // maxIdleLimits is the number of limits above which the idle ones are discarded.
 const maxIdleLimits = 1024
 

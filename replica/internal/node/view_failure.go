@@ -9,9 +9,8 @@ import (
 
 // logViewFailure logs the first row for which the function of a view has failed.
 func (n *Node) logViewFailure(f tables.FuncFailure) {
-	const maxStack = 16 << 10 // truncation keeps the innermost frames
 	n.log.Error("the function of a view failed; later failures of this view are not logged",
 		"view", f.Index.String(), "row", logs.Truncate(f.Key),
 		"err", logs.Truncate(logs.ShortenURLs(fmt.Sprint(f.Cause))),
-		"stack", string(f.Stack[:min(len(f.Stack), maxStack)]))
+		"stack", logs.TruncateStack(f.Stack))
 }
