@@ -90,7 +90,8 @@ func TestRandomKeyIsFoundByWhatIsShown(t *testing.T) {
 			typed := strings.Join(names, separator)
 			_, isReserved := parseUnambiguous(strings.TrimSpace(typed))
 			q := NewQuery(typed)
-			if !isReserved && (!q.CanMean(tables.Key(typed)) || !q.CanMean(tables.Key(names[0], names[1]))) {
+			findsBoth := q.CanMean(tables.Key(typed)) && q.CanMean(tables.Key(names[0], names[1]))
+			if !isReserved && !findsBoth {
 				t.Fatalf("%q does not find that name, or the names %q", typed, names)
 			}
 		}

@@ -170,13 +170,13 @@ func (s Script) hasChain() bool { return slices.ContainsFunc(linkNames, s.hasLin
 
 // definesChain reports whether the links of s treat c on a group as they do on a plain server.
 func (s Script) definesChain(c Call) bool {
-	isPanicSeen := c.Kind == Unary && c.Class.hasContextOfRPC()
+	isUnaryInRPC := c.Kind == Unary && c.Class.hasContextOfRPC()
 	switch {
-	case c.Result.Once && (c.Kind != Unary || !c.Class.hasContextOfRPC()): // see replicatedContext
+	case c.Result.Once && !isUnaryInRPC: // see replicatedContext
 		return false
 	case !s.hasChain():
 		return true
-	case c.Result.Panic && !isPanicSeen: // see unseenPanic and streamPanic
+	case c.Result.Panic && !isUnaryInRPC: // see unseenPanic and streamPanic
 		return false
 	case c.Result.Domain && s.has(translateLink) && !c.Class.hasContextOfRPC(): // see loggedError
 		return false
@@ -203,7 +203,9 @@ func (s Script) definesRetry(c Call) bool {
 		return true
 	case hasOp(c.Handler, SendHeader): // see sharedHeader
 		return false
-	case hasOp(c.Handler, Pause) && (s.Kill > 0 || s.isQueue()): // see restart and writesTakeTurns
+	case hasOp(c.Handler, Pause) && s.Kill > 0: // see restart
+		return false
+	case hasOp(c.Handler, Pause) && s.isQueue(): // see writesTakeTurns
 		return false
 	case c.Publish > 0: // the plain server publishes only for a run that succeeds
 		return c.Class == Ordinary && s.has(retryLink)

@@ -185,8 +185,8 @@ func farKey(kind string) string { return "far " + kind }
 
 // paymentKey returns the key under which this release pays for a kind of work.
 func (s *service) paymentKey(kind string, reference any) understudy.Path {
-	keepsKey := s.version == original || (s.version == renamesCheckout && kind != checkout)
-	if keepsKey {
+	renamesOnlyOtherKind := s.version == renamesCheckout && kind != checkout
+	if s.version == original || renamesOnlyOtherKind {
 		return understudy.Key(kind, reference)
 	}
 	return understudy.Key(kind, "renamed", reference)

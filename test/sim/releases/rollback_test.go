@@ -415,15 +415,22 @@ func TestReleaseCarriesNoTaskThatHasTheNameOfItsTimer(t *testing.T) {
 		g := startGroup(t, old, understudytest.AllowMismatches())
 		g.promote(canaryRelease)
 		g.want(weekly.Record, weekly.Late, "1")
-		if n := g.quarantined(); n != 2 {
-			t.Errorf("%d old backups are quarantined, want 2", n)
-		}
-
-		joiner := g.backup()
-		g.Kill(joiner)
-		g.LoseDisk(joiner)
-		wantError(t, g.Deploy(old, joiner), `timer "invoice" has become a task`)
+		g.wantCannotFollow(old, `timer "invoice" has become a task`)
 	})
+}
+
+// wantCannotFollow checks that both backups, which run old, are quarantined, and that the group
+// refuses a joiner of that release for the given cause.
+func (g *group) wantCannotFollow(old understudytest.Release, cause string) {
+	g.t.Helper()
+	if n := g.quarantined(); n != 2 {
+		g.t.Errorf("%d old backups are quarantined, want 2", n)
+	}
+
+	joiner := g.backup()
+	g.Kill(joiner)
+	g.LoseDisk(joiner)
+	wantError(g.t, g.Deploy(old, joiner), cause)
 }
 
 func wantError(t *testing.T, err error, cause string) {
@@ -468,13 +475,7 @@ func TestEarlierProtocolRemembersNoRelease(t *testing.T) {
 		g := startBefore(t, format.CarryProtocol, oldRelease, understudytest.AllowMismatches())
 		g.promote(newRelease)
 		g.want(weekly.Record, "k", "1")
-		if n := g.quarantined(); n != 2 {
-			t.Errorf("%d old backups are quarantined, want 2", n)
-		}
-		joiner := g.backup()
-		g.Kill(joiner)
-		g.LoseDisk(joiner)
-		wantError(t, g.Deploy(oldRelease, joiner), "has never run")
+		g.wantCannotFollow(oldRelease, "has never run")
 
 		shard, err := g.admin().GetShard(t.Context(), &pb.GetShardRequest{Group: g.Group()})
 		must(t, err)

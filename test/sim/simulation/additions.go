@@ -80,10 +80,6 @@ func DrawAdditions(seed uint64, live bool, draw func(seed uint64, live bool) Pla
 // drawCanaries makes a backup of each group the primary with the new release, and then ends it and
 // rolls it back. The other faults meanwhile restart replicas with the current release.
 func (p *Plan) drawCanaries(d rng) {
-	groups := 1
-	if p.Shards != nil {
-		groups = p.Shards.Groups
-	}
 	from, until := p.periodOfFaults()
 	rounds := 1 + d.IntN(1+boolToInt(until-from > 4*time.Second))
 	length := (until - from) / time.Duration(rounds)
@@ -93,7 +89,7 @@ func (p *Plan) drawCanaries(d rng) {
 		rollback := start + d.between(length*6/10, length*8/10)
 		p.Faults = append(p.Faults, Fault{At: start, Kind: switchRelease}, Fault{At: rollback, Kind: switchRelease})
 
-		for shard := range groups {
+		for shard := range p.groupCount() {
 			downtime := d.between(20*time.Millisecond, 100*time.Millisecond)
 			p.Faults = append(p.Faults,
 				Fault{At: start + d.between(0, length/20), For: downtime, Kind: "stop", Hosts: []string{"backup0"},
@@ -240,15 +236,7 @@ func (l *auditLog) addQuarantine(host, reason string) {
 func (r *run) runAuditor(stop <-chan struct{}) {
 	conn := r.dial(auditor)
 	defer conn.Close()
-	for i := 0; ; i++ {
-		select {
-		case <-stop:
-			return
-		case <-r.ctx.Done():
-			return
-		case <-time.After(r.plan.Load / 40):
-		}
-
+	for i := 0; r.sleepUnlessStopped(r.plan.Load/40, stop); i++ {
 		key := auditKey(i%len(Cells{}), fmt.Sprint(auditor, i))
 		request := wrapperspb.String(string(key))
 		ctx, cancel := context.WithTimeout(r.ctx, time.Second)

@@ -73,7 +73,10 @@ func (p *Plan) useOrdinaryHandlers() {
 	p.Ordinary.FetchPct = oneOf(runs, 10, 50, 100)
 	p.Ordinary.GoroutinePct = oneOf(runs, 10, 30, 100)
 
-	if p.canDeploy() && (p.StartsEarlier || d.percent(35)) {
+	if !p.canDeploy() {
+		return
+	}
+	if p.StartsEarlier || d.percent(35) {
 		p.drawSwitches(d)
 	}
 }
@@ -91,10 +94,7 @@ func (p *Plan) drawSwitches(d rng) {
 	p.Ordinary.Switches = true
 	p.Ordinary.StartsOff = d.percent(50)
 	from, until := p.periodOfFaults()
-	groups := 1
-	if p.Shards != nil {
-		groups = p.Shards.Groups
-	}
+	groups := p.groupCount()
 
 	for range 1 + d.IntN(3) {
 		at := d.between(from, until)

@@ -202,7 +202,8 @@ func (v *verifier) checkChain() {
 
 		// A stock client's duplicate runs if the entry of the refusal was lost, as that of any
 		// Stable write can be; see checkLostReply.
-		mayBeLost := c.Host == stockHost && (mayLoseStable || v.rec.Discarded.overlaps(c.Began, c.Ended))
+		mayHaveLostWrites := mayLoseStable || v.rec.Discarded.overlaps(c.Began, c.Ended)
+		mayBeLost := c.Host == stockHost && mayHaveLostWrites
 		hasSucceeded := v.index[c.Request.ID] != 0 || c.HasSuccessfulDuplicate
 		if hasSucceeded && !mayBeLost {
 			v.failf("chain: a call was refused, and has also succeeded: %v", c)

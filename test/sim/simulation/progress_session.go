@@ -70,11 +70,7 @@ func (p *Plan) prependOutage(d rng) {
 	if f.Kind != "disk hangs" { // a group with Async journals still writes
 		p.Progress.Outage = f.For
 	}
-	groups := 1
-	if p.Shards != nil {
-		groups = p.Shards.Groups
-	}
-	for shard := range groups {
+	for shard := range p.groupCount() {
 		for _, role := range roles {
 			f.Shard = shard
 			f.Hosts = []string{role}

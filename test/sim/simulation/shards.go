@@ -351,3 +351,11 @@ func (r *run) dumpShards(i int) (state snapshot) {
 	}
 	return state
 }
+
+// groupCount returns the number of groups of the service.
+func (p Plan) groupCount() int {
+	if p.Shards == nil {
+		return 1
+	}
+	return p.Shards.Groups
+}

@@ -44,18 +44,22 @@ func (l *discardLog) find(key string) (isRequested, isConfirmed bool) {
 	return isRequested, isConfirmed
 }
 
+// sleepUnlessStopped waits for d and returns true, unless stop is closed or the run ends first.
+func (r *run) sleepUnlessStopped(d time.Duration, stop <-chan struct{}) bool {
+	select {
+	case <-stop:
+		return false
+	case <-r.ctx.Done():
+		return false
+	case <-time.After(d):
+		return true
+	}
+}
+
 // steerTasks lists the pending tasks of g, discards a quarter of them and retries the others, as
 // understudyctl dead-letters --pending does, until stop is closed.
 func (r *run) steerTasks(g *run, stop <-chan struct{}) {
-	for {
-		select {
-		case <-stop:
-			return
-		case <-r.ctx.Done():
-			return
-		case <-time.After(steeringInterval):
-		}
-
+	for r.sleepUnlessStopped(steeringInterval, stop) {
 		for _, task := range r.commandTasks(g, pb.DeadLetterAction_DEAD_LETTER_ACTION_LIST_PENDING, nil) {
 			if crc32.ChecksumIEEE(task.GetKey())%4 == 0 {
 				r.discardTask(g, task.GetKey())

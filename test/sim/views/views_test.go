@@ -1,10 +1,11 @@
 package views
 
 import (
-	"bytes"
 	"fmt"
 	"log/slog"
 	"math/rand/v2"
+	"os"
+	"path/filepath"
 	"strconv"
 	"strings"
 	"sync"
@@ -60,30 +61,15 @@ func TestCallWaitsForATotalThroughAFailover(t *testing.T) {
 	})
 }
 
-// A lockedBuffer collects the log of several replicas.
-type lockedBuffer struct {
-	mu   sync.Mutex
-	text bytes.Buffer
-}
-
-func (b *lockedBuffer) Write(p []byte) (int, error) {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	return b.text.Write(p)
-}
-
-func (b *lockedBuffer) count(part string) int {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	return strings.Count(b.text.String(), part)
-}
-
 func TestPanicFailsOnlyItsCallOrItsKey(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		var log lockedBuffer
+		log, err := os.Create(filepath.Join(t.TempDir(), "log"))
+		must(t, err)
+		t.Cleanup(func() { _ = log.Close() }) // after the replicas have stopped
+
 		faulty := newRelease("2", inverse)
 		g := newRelease("1", nil).Start(t, 3, understudytest.Journals(journal.Sync), understudytest.OrdinaryHandlers(),
-			understudytest.Logger(slog.New(slog.NewTextHandler(&log, nil))))
+			understudytest.Logger(slog.New(slog.NewTextHandler(log, nil))))
 		c := client{t, g.Dial("client")}
 
 		// The canary meets one bad row while it loads its state, and another in a commit.
@@ -93,7 +79,9 @@ func TestPanicFailsOnlyItsCallOrItsKey(t *testing.T) {
 		c.put("committed", 1, 0)
 		g.AwaitExecuted()
 		synctest.Wait()
-		if n := log.count("views.inverse"); n != 2 {
+		logged, err := os.ReadFile(log.Name())
+		must(t, err)
+		if n := strings.Count(string(logged), "views.inverse"); n != 2 {
 			t.Errorf("the log has %d stacks, want one for each of the two sums", n)
 		}
 

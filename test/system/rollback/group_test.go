@@ -194,12 +194,8 @@ func (d *deployment) awaitReply(method, key, want string) {
 // await calls check until it returns nil.
 func (d *deployment) await(check func() error) {
 	d.t.Helper()
-	deadline := time.Now().Add(timeout)
-	for err := check(); err != nil; err = check() {
-		if time.Now().After(deadline) {
-			d.t.Fatalf("after %v: %v", timeout, err)
-		}
-		time.Sleep(pollInterval)
+	if err := process.Poll(d.t.Context(), timeout, check); err != nil {
+		d.t.Fatal(err)
 	}
 }
 
