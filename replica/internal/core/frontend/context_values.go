@@ -47,7 +47,9 @@ func (s *Server) isChainKnown(m *executor.Method) bool {
 	return s.unaryChain != nil
 }
 
-// contextRemedy says how the handler of m can learn what the interceptors know.
+// contextRemedy returns the advice for the error that Serve reports if the handler of m would not
+// see the context values of the server's interceptors. It says how to make that handler an ordinary
+// one, which does see them.
 func (s *Server) contextRemedy(m *executor.Method) string {
 	switch {
 	case m.IsStreaming():

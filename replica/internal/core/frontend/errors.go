@@ -51,8 +51,9 @@ func EndStream(stream interface{ SetTrailer(metadata.MD) }, err error) error {
 	return StatusOf(err)
 }
 
-// pushBack returns err. If that is an *admission.Error, pushBack counts it, and passes its pushback
-// to setTrailer. m may be nil.
+// pushBack converts a rejection for overload (an *admission.Error) to its status. It counts the
+// rejection in m, which may be nil, and passes setTrailer the delay before a retry. It returns any
+// other error unchanged.
 func pushBack(m *member.State, err error, setTrailer func(metadata.MD)) error {
 	e, ok := errors.AsType[*admission.Error](err)
 	if !ok {

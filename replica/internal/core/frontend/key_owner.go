@@ -43,6 +43,7 @@ var (
 		"give replica.WithPrincipal a function that returns the token's user")
 )
 
+// keyRefusal returns the error for a call whose idempotency key other users could share.
 func keyRefusal(cause, remedy string) error {
 	return &member.RejectedError{Code: codes.FailedPrecondition, Text: "understudy: the call has an idempotency " +
 		"key, but " + cause + ", so another user with the same key would receive its reply; " + remedy}
@@ -58,7 +59,8 @@ func (c *Config) checkKeyOwner(ctx context.Context, caller metadata.MD) error {
 		return nil
 	}
 
-	// No two tasks or nested calls have the same key.
+	// The library derives the keys of tasks and of other groups' calls (wire.CallIDKey). They are
+	// unique, so no other user sends the same one.
 	isOfTask := len(caller[wire.TaskKey]) > 0
 	if isOfTask || slices.Equal(key, metadata.ValueFromIncomingContext(ctx, wire.CallIDKey)) {
 		return nil
@@ -76,7 +78,8 @@ func (c *Config) checkKeyOwner(ctx context.Context, caller metadata.MD) error {
 		return errUncertifiedCaller
 	}
 
-	// A service can add tokens long after its author has chosen certificates, or no names at all.
+	// The callers are identified by certificate, or are anonymous. A token suggests that several
+	// users share that principal, because a service can add tokens long after that choice.
 	if len(metadata.ValueFromIncomingContext(ctx, wire.AuthorizationKey)) > 0 {
 		return errIgnoredToken
 	}

@@ -51,7 +51,9 @@ func setMetadataOfPanic(rpc context.Context, header, trailer metadata.MD) {
 	}
 }
 
-// passesPanic reports whether a panic of the call's handler reaches its interceptors.
+// passesPanic reports whether a panic of the call's handler unwinds through the server's
+// interceptors, so that a recovery interceptor sees it. That of any other handler becomes the
+// call's error at once.
 func (c *call) passesPanic() bool {
 	m := c.invocation.Method
 	isInterceptedRead := m.ReadOnly && c.invocation.IsIntercepted

@@ -208,11 +208,12 @@ func (s *Server) checkDeclarations() error {
 				"replica: WithDeterministic names %q, which is not a replicated method, service, timer or task", name))
 		}
 
-		// The method would silently be primary-only, and so could not make a writing nested call.
-		// A service's name yields to an option of one of its methods.
+		// A name that is both deterministic and primary-only would silently be primary-only, and so
+		// could not make a writing nested call. It is no conflict if a deterministic service has
+		// single primary-only methods.
 		m := s.app.Method(name)
-		isPrimaryOnly := s.config.Methods[name].PrimaryOnly || (m != nil && m.PrimaryOnly)
-		if isPrimaryOnly {
+		isPrimaryOnlyMethod := m != nil && m.PrimaryOnly
+		if isPrimaryOnlyMethod || s.config.Methods[name].PrimaryOnly {
 			errs = append(errs, fmt.Errorf("replica: WithDeterministic names %q, which is also declared "+
 				"primary-only, by WithPrimaryOnly or its .proto file; remove one of the two", name))
 		}

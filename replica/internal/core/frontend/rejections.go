@@ -43,7 +43,8 @@ func rejectionIn(err error) error {
 	return nil
 }
 
-// rejectionOf returns the rejection that reply has in place of a handler's result, or nil.
+// rejectionOf returns the rejection that reply has in place of a handler's result, such as a
+// redirection to another shard (Moved). It returns nil if there is none.
 func rejectionOf(reply *replies.Reply) error {
 	switch {
 	case reply.Moved:
@@ -54,9 +55,10 @@ func rejectionOf(reply *replies.Reply) error {
 	return rejectionIn(reply.Err())
 }
 
-// markShedding returns err, which has ended a forwarded call, as a rejection if the primary has
-// shed the call. The ErrorInfo alone does not show that, because a handler may return the error of
-// another group.
+// markShedding takes the error and the trailer of a call that this replica has forwarded. If the
+// primary has rejected the call for overload, it wraps err, so that rejectionIn recognizes it. The
+// error's details alone do not show that, because a handler may return the error of another group.
+// So it also requires the trailer with the delay before a retry, where -1 means never.
 func markShedding(err error, trailer metadata.MD) error {
 	hasPushback := slices.ContainsFunc(trailer[wire.PushbackKey], func(ms string) bool { return ms != "-1" })
 	if hasPushback && admission.HasInfo(err) {
@@ -121,12 +123,13 @@ func (l *lastRejection) recordIfAny(err error) {
 	}
 }
 
-// guardStockStream calls run, which passes a stock client's stream through this replica's
-// interceptors. It returns their error, or the rejection that passStockError has given them. Calls
-// may nest.
+// guardStockStream keeps this replica's interceptors from masking the rejection of a stock client's
+// stream. It calls run, which passes the stream through them. If passStockError has given them a
+// rejection meanwhile, it returns that in place of their error. Calls may nest.
 //
-// The rejection is not in the context, because a wrapped stream would look like the work of an
-// interceptor. As in endArrival, the Done channel of the original context identifies the RPC.
+// The rejection is kept in s.rejections, under the Done channel of the RPC's original context. To
+// put it into the context would need a wrapped stream, which would look like the work of an
+// interceptor.
 func (s *Server) guardStockStream(ss grpc.ServerStream, run func() error) error {
 	if s.onlyStreamInterceptor.Load() { // nothing can mask a rejection
 		return run()
@@ -145,8 +148,9 @@ func (s *Server) guardStockStream(ss grpc.ServerStream, run func() error) error 
 	return err
 }
 
-// passStockError returns err, which has ended a stock client's stream, as this replica's
-// interceptors receive it. After shedding, it tells the client how long to wait before a retry.
+// passStockError converts err, which has ended a stock client's stream, to the error for this
+// replica's interceptors. It saves a rejection for guardStockStream. After a rejection for
+// overload, it also tells the client how long to wait before a retry.
 func (s *Server) passStockError(ss grpc.ServerStream, err error) error {
 	rejection := pushBack(s.member.Load(), rejectionIn(err), ss.SetTrailer)
 	if last, ok := s.rejections.Load(originalContext(ss.Context()).Done()); ok {

@@ -61,7 +61,8 @@ func (c *serverStream) SendHeader(md metadata.MD) error {
 	return err
 }
 
-// compressorHeader returns the metadata that names the compressor, or nil without compression.
+// compressorHeader returns the metadata that names the compressor which the server has selected for
+// the responses, or nil without compression.
 func (c *serverStream) compressorHeader() metadata.MD {
 	if c.delegated != nil {
 		return nil // the interceptors of a forwarded read cannot select one

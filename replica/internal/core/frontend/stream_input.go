@@ -304,7 +304,8 @@ func (c *serverStream) order(ctx context.Context, in *streamInput) error {
 	return err
 }
 
-// deliver checks a new input, acquires the turn and runs the handler.
+// deliver authorizes a new message of an ordered stream, appends it to the log, and lets the
+// handler run until it blocks again.
 func (c *serverStream) deliver(ctx context.Context, r *member.Request, in *streamInput) error {
 	if err := c.authorize(&in.input); err != nil {
 		return err
