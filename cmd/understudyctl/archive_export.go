@@ -182,6 +182,8 @@ func isMove(entry archive.Entry) bool {
 
 // printExportWarnings writes what an operator must know before restoring an export.
 func printExportWarnings(w io.Writer, t archive.Timeline, e archive.Exported, isShard bool) {
+	// The export reaches the end of a history that a later one has replaced, so entries may be
+	// missing.
 	if t.Superseded && e.Last.Entry == t.Last.Entry {
 		fmt.Fprintln(w, describeGap(t))
 	}

@@ -68,6 +68,7 @@ func (flags *globalFlags) withMover(
 	return f(cmd.Context(), r)
 }
 
+// describeMove returns one line for a planned move, such as "3 slots (2 MiB) from a to b".
 func describeMove(m mover.Move) string {
 	slots := count(len(m.Slots), "slot", "slots")
 	return oneLine(fmt.Sprintf("%s (%s) from %s to %s", slots, formatBytes(m.Bytes), m.From, m.To))

@@ -313,6 +313,7 @@ func retryingTimers(st *replica.Status) int {
 	return max(n, 0) // the two counts are from different moments
 }
 
+// describeRestart says how far a replica has got in restarting from its journal.
 func describeRestart(p *replica.RestartStatus) string {
 	switch p.Phase {
 	case replica.RestartReading:

@@ -96,7 +96,8 @@ func ShowAll(keys []string) (shown []string) {
 	return shown
 }
 
-// Exact is like Show, but Parse also returns the key of an event from the result.
+// Exact is like Show, but never prints two keys alike. It prints the key of a topic's event in its
+// stored form, so that Parse returns that key.
 func Exact(key string) string { return join(splitExactly(key)) }
 
 // Unambiguous returns a text for which a Query has no other meaning than key.

@@ -55,9 +55,10 @@ func UnstableAfter(h *orderstate.History, stable orderstate.OrderNum) MayHaveRun
 	return e
 }
 
-// ticketsToClose returns the calls whose tickets e has issued, and that still wait for a result.
-// Resending one is not safe. For example, the lost primary may have sent the same payment with
-// ticket 8, so the callee would not recognize it under ticket 7, and would execute it again.
+// ticketsToClose returns the calls to other groups that still wait for a result, and whose sequence
+// numbers (tickets) were issued in e's entries. Resending one is not safe. For example, the lost
+// primary may have sent the same payment with ticket 8, so the callee would not recognize it under
+// ticket 7, and would execute it again.
 //
 // A call to the group itself is exempt, because that callee has lost the same entries.
 func (m *Machine) ticketsToClose(e MayHaveRunEntries) (calls []*pb.CallID) {

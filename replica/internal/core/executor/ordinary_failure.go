@@ -31,7 +31,8 @@ func (m *Method) IsOneWayCall(caller metadata.MD) bool {
 	return m.OneWay || len(caller[wire.MessageKey]) > 0
 }
 
-// isIntercepted reports whether server interceptors await the turn's result. A timer has none.
+// isIntercepted reports whether the turn belongs to an RPC whose result passes through server
+// interceptors of the user's. That of a timer does not.
 func (t *Turn) isIntercepted() bool { return t.live != nil && t.live.IsIntercepted }
 
 // checkFailure runs when the handler has returned. It returns nil if r.reply can be logged as it
@@ -150,6 +151,7 @@ func (m *Method) interceptOnce(
 	return reply, err
 }
 
+// errRunReused returns the error of interceptOnce.
 func errRunReused(method string) error {
 	return status.Errorf(codes.Internal, "understudy: a replicated interceptor has called the handler of %s twice, "+
 		"or has hidden its error, so nothing was committed; make it a server interceptor", method)

@@ -23,8 +23,9 @@ func (q *Quarantine) AddUnverified(k orderstate.OrderNum) {
 // so the replay may differ from the original execution.
 func (q *Quarantine) AcceptSkip() { q.replay.isAccepted = true }
 
-// ForgetReplay records that a primary serves, whose digests verify this replica from now on. It
-// does nothing while a mismatch is unresolved, because an operator may still promote that state.
+// ForgetReplay discards the doubts about an unconfirmed replay, once a primary serves whose digests
+// verify this replica. It does nothing while a mismatch is unresolved, because an operator may
+// still promote this state, and the doubts then say which work must be held back.
 func (q *Quarantine) ForgetReplay() {
 	if len(q.pending) == 0 {
 		q.replay = unconfirmedReplay{}

@@ -39,6 +39,8 @@ func (q *Quarantine) LogVersion() *string {
 func (q *Quarantine) Consent() (required bool) {
 	_, required = q.pending[consentKey]
 	delete(q.pending, consentKey)
+
+	// The other version may have started other tasks, so the next primary must hold those back.
 	q.replay.isAccepted = q.replay.isAccepted || required
 	return required
 }
