@@ -14,10 +14,11 @@ func (s *DB) IsCarried(table string) bool {
 	return names != nil && slices.Contains(*names, table)
 }
 
-// IsCarriedTimer reports whether the row of a timer with the given table and key belongs to a timer
-// or a task whose table is carried.
+// IsCarriedTimer reports whether a timer's row, given by its table and key, belongs to a timer or a
+// task that only a newer release declares.
 func (s *DB) IsCarriedTimer(table, key string) bool {
-	if table == GroupTimers { // it has the timers with the empty key, under their names
+	// All timers with the empty key share one table, in which the timer's name is the row's key.
+	if table == GroupTimers {
 		table = TimerTable(key)
 	}
 	return s.IsCarried(table)

@@ -32,10 +32,12 @@ type lateUse struct {
 	handler  string
 }
 
-// Close waits for the operation in progress, and refuses all later ones: reads find nothing, and
-// writes are dropped. Err, Growth and TakeWrites still describe the earlier operations.
+// Close is called when the handler has returned. It waits for the operation in progress, and
+// refuses all later ones: reads find nothing, and writes are dropped. Err, Growth and TakeWrites
+// still describe the earlier operations.
 //
-// The first later use is reported, unless reporter is nil or the transaction has failed.
+// The first later use is reported with the handler's name, unless reporter is nil or the
+// transaction has failed.
 func (tx *Tx) Close(reporter LateUseReporter, handler string) {
 	tx.Lock()
 	defer tx.Unlock()
@@ -49,7 +51,7 @@ func (tx *Tx) Close(reporter LateUseReporter, handler string) {
 }
 
 // CheckOpen returns an error if the transaction has failed or is closed. Unlike Err, it counts as a
-// use by the handler.
+// use by the handler, so after Close it may be reported as a late one.
 func (tx *Tx) CheckOpen() error {
 	if err := tx.lockIfOpen(); err != nil {
 		return err
@@ -65,6 +67,7 @@ func (tx *Tx) lockIfOpen() error {
 		return nil
 	}
 
+	// Report only the first late use, and without the mutex.
 	err := cmp.Or(tx.err, errEnded)
 	late := tx.lateUse
 	tx.lateUse = lateUse{}

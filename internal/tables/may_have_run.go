@@ -8,7 +8,8 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
-// MayHaveRun returns which work of the handler of t must wait for an operator. t may be nil.
+// MayHaveRun returns which work of the handler of t may have run before a loss of data, and must
+// therefore wait for an operator. t may be nil.
 func MayHaveRun(t *pb.Timer) wire.MayHaveRun {
 	switch {
 	case t.GetMaybeFired():
@@ -22,8 +23,9 @@ func MayHaveRun(t *pb.Timer) wire.MayHaveRun {
 // MarkMayHaveRun records that the handler of t may have run before a loss of data.
 func MarkMayHaveRun(t *pb.Timer) { t.MaybeFired = true }
 
-// WeakenMayHaveRun releases the calls of the handler of t, when an operator retries t. The mark
-// still covers the handler's tasks, if the protocol can store that.
+// WeakenMayHaveRun is called when an operator retries the dead letter t, and so has checked the
+// receivers of its handler's calls. Those calls are no longer held back. The handler's tasks still
+// are, if the group's protocol can store that.
 func WeakenMayHaveRun(t *pb.Timer, protocol uint32) {
 	if t.GetMaybeFired() && protocol >= format.HeldTaskProtocol {
 		t.RetriedMaybeFired = true

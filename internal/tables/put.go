@@ -49,8 +49,9 @@ func (tx *Tx) PreparePut(table, key string, m proto.Message) PreparedWrite {
 	}
 }
 
-// prepareWrite prepares a handler's write or deletion. In a read-only transaction prepareRow
-// reports the write itself as the error, whatever its key.
+// prepareWrite validates a handler's write or deletion, whose row the transaction's keys must
+// cover. In a read-only transaction it ignores the key, because the write itself is the more useful
+// error.
 func (tx *Tx) prepareWrite(r Row) PreparedWrite {
 	if err := tx.checkRow(r.Table, r.Key); err != nil && !tx.readOnly {
 		return PreparedWrite{err: err}

@@ -34,22 +34,26 @@ type total struct {
 
 const totalSize = 32
 
-// newTotal returns the total of one row.
+// newTotal returns the total of one row with the given amount, in slot s.
 func newTotal(s slot.ID, amount int64) total {
-	// Give each slot an odd weight that is unrelated to those of the others.
+	// The checksum must tell equal amounts in different slots apart. So hash the slot to an odd
+	// weight that is unrelated to those of the other slots.
 	const multiplier = 0x9e3779b97f4a7c15
 	weight := (uint64(s) + 1) * multiplier
 	weight = (weight^weight>>32)*multiplier | 1
 
+	// high extends the amount's sign. The last term makes a row count even if its amount is 0.
 	return total{count: 1, high: uint64(amount >> 63), low: uint64(amount),
 		checksum: weight*uint64(amount) + bits.ReverseBytes64(weight)}
 }
 
+// plus returns the total of the rows of t and u together.
 func (t total) plus(u total) total {
 	low, carry := bits.Add64(t.low, u.low, 0)
 	return total{t.count + u.count, t.high + u.high + carry, low, t.checksum + u.checksum}
 }
 
+// minus returns t without the rows of u.
 func (t total) minus(u total) total {
 	low, borrow := bits.Sub64(t.low, u.low, 0)
 	return total{t.count - u.count, t.high - u.high - borrow, low, t.checksum - u.checksum}
@@ -79,7 +83,7 @@ func decodeTotal(b []byte) total {
 	return total{word(b), word(b[8:]), word(b[16:]), word(b[24:])}
 }
 
-// slotTotalID returns the ID of a slot's part of the totalEntry group.
+// slotTotalID returns the ID of the entry with slot s's part of a total. group is that total's ID.
 func slotTotalID(group rowID, s slot.ID) rowID {
 	b := append(make([]byte, 0, 128), group...)
 	b[kindOffset] = byte(slotTotalEntry)
@@ -89,12 +93,14 @@ func slotTotalID(group rowID, s slot.ID) rowID {
 // slotOfTotal returns the slot of a slotTotalEntry.
 func slotOfTotal(id rowID) slot.ID { return slot.ID(id[len(id)-2])<<8 | slot.ID(id[len(id)-1]) }
 
-// isTotalOfAllSlots reports whether id belongs to a totalEntry of depth 0.
+// isTotalOfAllSlots reports whether id is that of a total of depth 0, whose rows can be in any
+// slot.
 func isTotalOfAllSlots(c *Catalog, id rowID) bool {
 	return id.isEntry() && id.kind() == totalEntry && c.declarationOf(id).Depth == 0
 }
 
-// addSummedSlot adds a slot to v.summed.
+// addSummedSlot records in v.summed that slot s has a part in some total, which a read must
+// subtract if the shard does not own s.
 func (v *view) addSummedSlot(s slot.ID) {
 	if v.summed != nil && v.summed.Has(s) {
 		return
