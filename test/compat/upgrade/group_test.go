@@ -123,11 +123,16 @@ func (g *group) freeAddr() string {
 // startEtcd starts an empty etcd, and connects a new client.
 func (g *group) startEtcd() {
 	g.etcd = etcdproc.Start(g.t)
+	g.conn = g.dial()
+}
+
+// dial returns a new client of the library.
+func (g *group) dial() *grpc.ClientConn {
 	conn, err := grpc.NewClient("replicated://"+g.etcd.Addr()+"/"+node.Group,
 		append(interceptor.DialOptions(), grpc.WithTransportCredentials(insecure.NewCredentials()))...)
 	g.must(err)
 	g.t.Cleanup(func() { _ = conn.Close() }) // fails only if the test has closed it
-	g.conn = conn
+	return conn
 }
 
 // launch starts a process that appends to the log of the given name.
@@ -222,6 +227,14 @@ func (g *group) awaitExit(m *member) {
 		m.proc = nil
 	case <-time.After(timeout):
 		g.t.Fatalf("%s has not exited", m.name)
+	}
+}
+
+// handOver makes a replica the primary, unless it is that already.
+func (g *group) handOver(ctl build, to *member) {
+	g.t.Helper()
+	if primary, _ := g.awaitInSync(); primary != to {
+		g.mustCtl(ctl, "handover", node.Group, to.name)
 	}
 }
 

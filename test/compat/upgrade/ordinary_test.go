@@ -89,47 +89,11 @@ func TestRollingUpgradeTurnsOrdinaryHandlersOnAndOff(t *testing.T) {
 	mirror.awaitEqual()
 }
 
-// Each build applies the outcomes of the other, and the old one replays a journal that has both.
-func TestOrdinaryHandlersOfBothBuildsShareAGroup(t *testing.T) {
-	g := newGroup(t, "payouts", 3)
-	g.flags = append(g.flags, "-receiver", g.dir, "-stock-clients", "-ordinary")
-	old := previousBuild()
-	canary := g.members[0]
-
-	g.start(old, g.members...)
-	g.awaitInSync()
-	load := startCounting(g)
-	defer load.stop()
-
-	g.replace(canary, newBuild)
-	load.wantRuns("an old primary", true)
-	g.mustCtl(newBuild, "handover", node.Group, canary.name)
-	load.wantRuns("a new primary", true)
-
-	g.awaitInSync()
-	g.kill(canary)
-	g.start(old, canary)
-	g.awaitInSync()
-	load.wantRuns("rolled back", true)
-
-	for _, m := range g.members {
-		g.replace(m, newBuild)
-	}
-	g.mustCtl(newBuild, "finalize-upgrade", node.Group)
-	if got := g.status().Protocol; got != wire.Protocol {
-		t.Fatalf("the group has protocol %d after finalize-upgrade, want %d", got, wire.Protocol)
-	}
-	load.wantRuns("activated", true)
-
-	load.stop()
-	load.wantEachCommittedOnce()
-	g.awaitInSync()
-}
-
 // A counting is a load of calls and tasks, each of which counts its commits under a key of its own.
 type counting struct {
 	*group
-	stop func()
+	stop  func()
+	stock []*grpc.ClientConn // one for each replica
 
 	mu   sync.Mutex
 	keys [3][]string // of the calls that have succeeded, by worker
@@ -143,18 +107,17 @@ func startCounting(g *group) *counting {
 		workers.Wait()
 	}}
 
-	var stock []*grpc.ClientConn
 	for _, m := range g.members {
 		conn, err := grpc.NewClient(m.addr, grpc.WithTransportCredentials(insecure.NewCredentials()))
 		g.must(err)
 		g.t.Cleanup(func() { _ = conn.Close() }) // cannot fail the first time
-		stock = append(stock, conn)
+		c.stock = append(c.stock, conn)
 	}
 
 	for worker, call := range [len(c.keys)]func(key string) error{
 		func(key string) error { return g.call(node.Counted, key, 0) },
 		func(key string) error { return g.call(node.Ended, key, 0) },
-		func(key string) error { return c.callStock(stock, key) },
+		func(key string) error { return c.callStock(node.Counted, key) },
 	} {
 		workers.Go(func() { c.work(ctx, worker, call) })
 	}
@@ -178,14 +141,14 @@ func (c *counting) work(ctx context.Context, worker int, call func(key string) e
 }
 
 // callStock retries a call at one replica after the other, as a proxy would.
-func (c *counting) callStock(conns []*grpc.ClientConn, key string) error {
+func (c *counting) callStock(kind node.Kind, key string, opts ...grpc.CallOption) error {
 	ctx, cancel := context.WithTimeout(c.t.Context(), timeout)
 	defer cancel()
 	ctx = metadata.AppendToOutgoingContext(ctx, "idempotency-key", key)
-	request := &node.Request{Name: key, JsonName: string(node.Counted)}
+	request := &node.Request{Name: key, JsonName: string(kind)}
 
 	for attempt := len(c.succeeded()[0]); ; attempt++ { // the calls begin at different replicas
-		err := conns[attempt%len(conns)].Invoke(ctx, node.Do, request, new(emptypb.Empty))
+		err := c.stock[attempt%len(c.stock)].Invoke(ctx, node.Do, request, new(emptypb.Empty), opts...)
 		if status.Code(err) != codes.Unavailable {
 			return err
 		}

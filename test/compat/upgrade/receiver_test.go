@@ -27,11 +27,6 @@ func TestRollingUpgradeOfAReceiverDeniesNoCallOfATask(t *testing.T) {
 	g.start(old, g.members...)
 	g.awaitInSync()
 
-	handOver := func(to *member) {
-		if primary, _ := g.awaitInSync(); primary != to {
-			g.mustCtl(newBuild, "handover", node.Group, to.name)
-		}
-	}
 	taskKeyBytes := func() int {
 		_, report := g.awaitInSync()
 		return report.State.TaskKeyBytes
@@ -52,8 +47,8 @@ func TestRollingUpgradeOfAReceiverDeniesNoCallOfATask(t *testing.T) {
 
 	// An old primary follows a new one, whose Welcome is the last that the client has received.
 	g.replace(g.members[0], next)
-	handOver(g.members[0])
-	handOver(g.members[1])
+	g.handOver(newBuild, g.members[0])
+	g.handOver(newBuild, g.members[1])
 	g.replace(g.members[2], next)
 	g.replace(g.members[1], next)
 	if bytes := taskKeyBytes(); bytes != 0 {

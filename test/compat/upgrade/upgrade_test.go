@@ -7,11 +7,14 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"os"
+	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/emptypb"
@@ -25,15 +28,15 @@ func openStoppedGroup(t *testing.T, old build) {
 	t.Parallel()
 	for name, tt := range map[string]struct {
 		replicas int
-		end      func(*group, ...*member)
+		end      func(*shop)
 	}{
-		"graceful stop": {3, (*group).stop},
-		"crash":         {3, (*group).kill},
-		"one replica":   {1, (*group).kill},
+		"graceful stop": {3, func(s *shop) { s.stop(s.members...) }},
+		"crash":         {3, (*shop).killUnderLoad},
+		"one replica":   {1, (*shop).killUnderLoad},
 	} {
 		t.Run(name, func(t *testing.T) {
 			s := newShop(t, old, tt.replicas)
-			tt.end(s.group, s.members...)
+			tt.end(s)
 			s.upgradeStopped(old)
 			s.check("opened")
 
@@ -42,6 +45,48 @@ func openStoppedGroup(t *testing.T, old build) {
 			s.activate()
 			s.finish()
 		})
+	}
+}
+
+// killUnderLoad kills all replicas while calls are in flight, and adds those that have succeeded to
+// the rows that the group must have. It closes their client, which could otherwise resend them.
+func (s *shop) killUnderLoad() {
+	const workers, callsBeforeKill = 8, 200
+	conn := s.dial()
+	ctx, cancel := context.WithTimeout(s.t.Context(), timeout)
+	defer cancel()
+
+	var load sync.WaitGroup
+	var calls atomic.Int64
+	var succeeded [workers][]string
+	isLoaded := make(chan struct{})
+	for worker := range workers {
+		load.Go(func() {
+			for i := 0; ctx.Err() == nil; i++ {
+				request := &node.Request{Name: fmt.Sprint("load-", worker, "-", i), JsonName: string(node.Counted)}
+				if conn.Invoke(ctx, node.Do, request, new(emptypb.Empty), grpc.WaitForReady(true)) != nil {
+					return
+				}
+				succeeded[worker] = append(succeeded[worker], request.GetName())
+				if calls.Add(1) == callsBeforeKill {
+					close(isLoaded)
+				}
+			}
+		})
+	}
+
+	select {
+	case <-isLoaded:
+	case <-ctx.Done():
+		s.t.Errorf("only %d calls have succeeded before the crash", calls.Load())
+	}
+	s.kill(s.members...)
+	cancel()
+	load.Wait()
+	s.must(conn.Close())
+
+	for _, key := range slices.Concat(succeeded[:]...) {
+		s.want.Counts[key] = 1
 	}
 }
 
@@ -102,16 +147,11 @@ func TestRollingUpgradeWithARollbackKeepsAllData(t *testing.T) {
 	old := previousBuild()
 	s := newShop(t, old, 3)
 	first, second := s.members[0], s.members[1]
-	handOver := func(to *member) {
-		if primary, _ := s.awaitInSync(); primary != to {
-			s.mustCtl(old, "handover", node.Group, to.name)
-		}
-	}
 
 	s.underLoad("upgrade", func() {
-		handOver(second)
+		s.handOver(old, second)
 		s.replace(first, newBuild)
-		handOver(first)
+		s.handOver(old, first)
 	})
 	s.check("a new primary with old backups")
 	if out, err := s.ctl(newBuild, "finalize-upgrade", node.Group); err == nil {

@@ -19,10 +19,13 @@ const (
 // A Kind says what a Request does.
 type Kind string
 
-// The kinds of requests to cmd/payouts. All but Booking and Counted start a task.
+// The kinds of requests to cmd/payouts. Those from Ended on start a task.
 const (
 	Booking   Kind = "booking"   // writes a row with a TTL
 	Counted   Kind = "counted"   // counts its commits, like the function done of a task
+	Refused   Kind = "refused"   // counts, and then fails with FailedPrecondition
+	Broken    Kind = "broken"    // counts, and then returns a plain error
+	Panicking Kind = "panicking" // counts, and then panics
 	Ended     Kind = "ended"     // succeeds, and keeps its key for two days
 	Brief     Kind = "brief"     // succeeds, and keeps its key for BriefKeep
 	Pending   Kind = "pending"   // run blocks until the repair
