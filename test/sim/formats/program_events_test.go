@@ -187,6 +187,13 @@ var requiredEvents = map[string]event{
 	"a task that an outcome has held back":  holdsBack("a/held by a run"),
 	"an outcome that the quota has refused": refusesLabel("refused run"),
 
+	"a list of pages":      labelFailsWith("pages", codes.OK),
+	"a foreign token":      labelFailsWith("foreign token", codes.InvalidArgument),
+	"a view that panics":   labelFailsWith("panicking view", codes.Internal),
+	"too large values":     labelFailsWith("large values", codes.InvalidArgument),
+	"a sum that overflows": labelFailsWith("overflow", codes.OutOfRange),
+	"a refusal for views":  refusesLabel("refused for views"),
+
 	"a retried timer":        revives((*pb.Timer).GetDead),
 	"a retried one-way call": revives((*pb.OneWayCall).GetDead),
 }
@@ -206,8 +213,10 @@ func hasOutcome(label string) event {
 	}
 }
 
-func refusesLabel(label string) event {
-	return func(s tracedStep) bool { return hasLabel(s, label) && failsWith(codes.ResourceExhausted)(s) }
+func refusesLabel(label string) event { return labelFailsWith(label, codes.ResourceExhausted) }
+
+func labelFailsWith(label string, code codes.Code) event {
+	return func(s tracedStep) bool { return hasLabel(s, label) && failsWith(code)(s) }
 }
 
 // storesError matches a labeled call whose reply is an error of the library with the given text.
@@ -321,15 +330,22 @@ func runsExecution(prefix string) event {
 type eventSet map[string]bool
 
 func (seen eventSet) add(s tracedStep) {
-	for name, occurs := range requiredEvents {
-		seen[name] = seen[name] || occurs(s)
+	for _, events := range []map[string]event{requiredEvents, protocol5Events} {
+		for name, occurs := range events {
+			seen[name] = seen[name] || occurs(s)
+		}
 	}
 }
 
 func (seen eventSet) checkComplete(t *testing.T) {
-	for name := range requiredEvents {
+	seen.checkHas(t, requiredEvents)
+	seen.checkHas(t, protocol5Events)
+}
+
+func (seen eventSet) checkHas(t *testing.T, events map[string]event) {
+	for name := range events {
 		if !seen[name] {
-			t.Errorf("no golden program has %s", name)
+			t.Errorf("no program has %s", name)
 		}
 	}
 }

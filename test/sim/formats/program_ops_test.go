@@ -89,6 +89,8 @@ func (h *handler) execute(ctx context.Context, o *op) error {
 		h.useOwnState(ctx, verb, o)
 	case "scan":
 		h.scan(ctx, verb, o)
+	case "view":
+		h.useView(ctx, verb, o)
 	case "timer":
 		h.useTimer(ctx, verb, o)
 	case "task":

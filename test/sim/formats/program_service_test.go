@@ -40,6 +40,7 @@ const (
 	plainTimer = iota
 	leaseTimer
 	undeclaredTimer
+	undeclaredLease
 )
 
 // The targets of the operations on topics.
@@ -56,6 +57,7 @@ var (
 	}
 	timers = []*understudy.Timer{
 		understudy.NewTimer("plain"), understudy.NewLeaseTimer("lease/é"), understudy.NewTimer("undeclared"),
+		understudy.NewLeaseTimer("undeclared lease"),
 	}
 	topics = []*understudy.Topic[*row]{
 		understudy.NewTopic[*row]("short", "number", 3), understudy.NewTopic[*row]("long", "number", 50),
@@ -99,8 +101,10 @@ type interpreter struct {
 	// own is the state of a service without tables, and otherwise nil.
 	own *row
 	env *replica.Env // nil with tables, unless hasEnv is set
-	// hasTasks and hasEnv are the fields of the program.
-	hasTasks, hasEnv bool
+	// These are the fields of the program.
+	hasTasks, hasEnv, hasViews bool
+	// taskSuffix ends the keys of the operation task.renamed. A replay has none.
+	taskSuffix understudy.Path
 	// evaluations counts the calls of Wait's conditions. A real one may count them in a variable.
 	evaluations atomic.Int64
 }
@@ -257,6 +261,9 @@ func (s *interpreter) declarations(isLatest bool) []understudy.Declaration {
 	if s.hasTasks {
 		all = append(all, s.taskDeclarations()...)
 	}
+	if s.hasViews {
+		all = append(all, viewDeclarations...)
+	}
 	if !isLatest {
 		return all
 	}
@@ -278,6 +285,9 @@ func (p program) options(isLatest bool) []replica.Option {
 		replica.WithPrincipal(userOf), replica.WithIncomingMetadata("note")}
 	if p.kind != inReplayLog {
 		options = append(options, replica.WithPrimaryOnly(interpreterPrefix+"Decide", interpreterPrefix+"Settle"))
+	}
+	if p.misuses {
+		options = append(options, replica.WithReplicatedUnaryInterceptor(misuseHandler))
 	}
 	if p.kind != inTables || p.hasEnv {
 		return options

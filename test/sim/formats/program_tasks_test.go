@@ -55,6 +55,8 @@ func (h *handler) useTask(ctx context.Context, verb string, o *op) {
 	switch verb {
 	case "start":
 		task.Start(ctx, key, &script{Name: string(key), Ops: o.GetBody()})
+	case "renamed":
+		task.Start(ctx, key+h.taskSuffix, &script{Name: string(key), Ops: o.GetBody()})
 	case "pending":
 		h.note(task.IsPending(ctx, key))
 	}

@@ -157,19 +157,24 @@ func (p program) replay(t *testing.T, b *bucket, seen eventSet, emit func(trace,
 // replayTimeline replays from each base to the next, so that every checkpoint is restored too.
 func (r replayer) replayTimeline(timeline archive.Timeline) error {
 	if timeline.Group == calleeGroup {
-		r.program = program{kind: inTables, hasTasks: r.hasTasks, hasEnv: r.hasEnv}
+		r.program = r.withTables()
 	}
 	dir := path.Join(timeline.Group, timeline.Name)
 	if timeline.Superseded {
 		return fmt.Errorf("%s: the archive has a gap", dir)
 	}
-	if err := r.describeObjects(dir, timeline); err != nil {
+	report, err := r.reader.Verify(r.t.Context(), timeline)
+	if err != nil {
+		return err
+	}
+	if err := r.describeObjects(dir, timeline, report); err != nil {
 		return fmt.Errorf("%s: %w", dir, err)
 	}
 
 	points := slices.Compact(append(r.bases(dir), timeline.Last.Entry))
 	for i, base := range points[:len(points)-1] {
-		file := r.export(timeline, archive.Point{Before: base + 1}, archive.Point{Before: points[i+1] + 1})
+		last := min(points[i+1], lastReachable(report, base))
+		file := r.export(timeline, archive.Point{Before: base + 1}, archive.Point{Before: last + 1})
 		if err := r.emitTrace(fmt.Sprint(dir, "/from-", base), file, rejectMismatch); err != nil {
 			return err
 		}
@@ -181,6 +186,18 @@ func (r replayer) replayTimeline(timeline archive.Timeline) error {
 	from, err := time.Parse(time.RFC3339Nano, string(r.bucket.files[editedFile].Data))
 	check(r.t, err)
 	return r.replayVariants(dir+"/edited", r.export(timeline, archive.Point{Time: from}, archive.Point{}))
+}
+
+// lastReachable returns the last entry to which the log leads from a base. A promotion leaves a gap
+// between two ranges, whereas a move only splits one.
+func lastReachable(report archive.Report, base uint64) uint64 {
+	last := base
+	for _, r := range slices.Concat(report.ReplayRanges, report.Ranges) {
+		if r.First.Entry <= last+1 {
+			last = max(last, r.Last.Entry)
+		}
+	}
+	return last
 }
 
 func (r replayer) export(timeline archive.Timeline, from, to archive.Point) []byte {
@@ -200,12 +217,8 @@ func rejectMismatch(s tracedStep) error {
 }
 
 // describeObjects traces what an operator can read from a timeline without the service.
-func (r replayer) describeObjects(dir string, timeline archive.Timeline) error {
+func (r replayer) describeObjects(dir string, timeline archive.Timeline, report archive.Report) error {
 	ctx := r.t.Context()
-	report, err := r.reader.Verify(ctx, timeline)
-	if err != nil {
-		return err
-	}
 	if len(report.Problems) > 0 {
 		return report.Problems[0].Err
 	}

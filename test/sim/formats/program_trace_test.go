@@ -44,6 +44,7 @@ func (p program) trace(t *testing.T, file []byte, visit func(tracedStep) error) 
 	s := newInterpreter(p.kind, dialCallee(t, 0))
 	s.hasTasks = p.hasTasks
 	s.hasEnv = p.hasEnv
+	s.hasViews = p.hasViews
 	f, err := p.openOffline(t, s, file)
 	if err != nil {
 		return err
