@@ -57,7 +57,9 @@ var protocol5Events = map[string]event{
 	"a second run at the primary":    labelFailsWith("new Decide twice", codes.Internal),
 	"an error that is only replaced": labelFailsWith("new Run replaced", codes.Aborted),
 
-	"a promoted state":                      func(s tracedStep) bool { return s.state.Header.GetDiscarded().GetPromotedEpoch() > 0 },
+	"a promoted state": func(s tracedStep) bool {
+		return s.state.Header.GetDiscarded().GetPromotedEpoch() > 0
+	},
 	"a task that a promotion has held back": releasesTask("a/task" + promotedSuffix),
 	"the mark of that task after a retry":   holdsBack("a/after the retry"),
 	"an overdue timer with that mark":       releasesTask("a/overdue"),

@@ -35,7 +35,7 @@ var (
 		if r.GetText() == poisonText {
 			panic("view")
 		}
-		key := viewKey{r.GetFlag(), r.GetText(), r.GetWide(), r.GetTime().AsTime(), r.GetAny().GetValue(), r.GetNumber()}
+		key := viewKey{r.GetFlag(), r.GetText(), r.GetWide(), r.GetTime().AsTime(), r.GetData(), r.GetNumber()}
 		return key, r.GetZigzag() == 0
 	})
 	byText = understudy.NewIndexFunc(rowTables[plainTable], 0, func(_ understudy.Path, r *row) (string, bool) {
