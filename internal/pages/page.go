@@ -116,20 +116,24 @@ func (p *page) row(i int) (key string, value []byte) {
 		return large.key, large.value
 	}
 
+	key = p.key(i)
+	return key, p.cell(r)[cellHeader+len(key):]
+}
+
+// key returns the key of the i-th row. It shares the page's memory.
+func (p *page) key(i int) string {
+	r := p.order[i]
+	if r.isLarge() {
+		return p.large[r.at-firstLarge].key
+	}
+
 	// Return the key without copying it, or each checkpoint would allocate once per row. That is
 	// safe, because a cell never changes.
 	//
 	// unsafe.String needs a pointer to a byte, and an empty key has none. So start the string at
 	// the cell's header, and then slice the header off.
-	cell := p.cell(r)
-	keyEnd := cellHeader + int(cell[0])
-	return unsafe.String(&cell[0], keyEnd)[cellHeader:], cell[keyEnd:]
-}
-
-// key returns the key of the i-th row. It shares the page's memory.
-func (p *page) key(i int) string {
-	key, _ := p.row(i)
-	return key
+	header := &p.cells[r.at]
+	return unsafe.String(header, cellHeader+int(*header))[cellHeader:]
 }
 
 // search returns the position in p.order at which key is, or would be inserted. It is a binary

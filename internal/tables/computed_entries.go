@@ -217,15 +217,54 @@ type viewEntries struct{ *view }
 func (v viewEntries) get(id rowID) []byte          { return v.entries.Get(id) }
 func (v viewEntries) set(entry record, old []byte) { v.applyEntry(entry, old) }
 
-// committedEntries is the entryStore of a commit. before is the written row with its former value.
+// changedTotals holds the totals that a series of writes has changed. The value of a deleted total
+// is nil. The zero value is empty.
+type changedTotals map[rowID][]byte
+
+// add stores entry if it is a total, and reports whether it is.
+func (all *changedTotals) add(entry record) bool {
+	if kind := entry.id.kind(); kind != totalEntry && kind != slotTotalEntry {
+		return false
+	}
+	if *all == nil {
+		*all = changedTotals{}
+	}
+	(*all)[entry.id] = entry.value
+	return true
+}
+
+// committedEntries is the entryStore of a commit. Many of its rows may share a total, so it writes
+// the totals to the view only once, in finish.
 type committedEntries struct {
-	viewEntries
 	db     *DB
-	before record
+	view   *view
+	before record // the row that is being written, with its former value
+	totals changedTotals
+}
+
+func (c *committedEntries) get(id rowID) []byte {
+	if value, ok := c.totals[id]; ok {
+		return value
+	}
+	return c.view.entries.Get(id)
 }
 
 func (c *committedEntries) set(entry record, old []byte) {
-	c.db.writeEntry(c.view, entry, old, c.before)
+	if !c.totals.add(entry) {
+		c.view.applyEntry(entry, old)
+	}
+	c.db.reportEntry(entry, old, c.before)
+}
+
+// finish writes the totals, and empties c for the next commit.
+func (c *committedEntries) finish() {
+	if c.view == nil { // no row of the commit has a computed index
+		return
+	}
+	for id, value := range c.totals {
+		c.view.applyEntry(record{id, value}, nil)
+	}
+	*c = committedEntries{}
 }
 
 // bufferedEntries is the entryStore of a transaction's overlay. It requires Tx.mu.

@@ -93,8 +93,13 @@ func Values(values any) []any {
 
 // appendValues appends the columns of the values that x.Func has returned.
 func (x *index) appendValues(b []byte, values any) []byte {
+	// A column suits its own type, so appendValue cannot fail.
+	if !isTuple(x.Func.Type) { // Values would allocate
+		b, _ = x.columns[0].appendValue(b, values)
+		return b
+	}
 	for i, value := range Values(values) {
-		b, _ = x.columns[i].appendValue(b, value) // the column suits its own type
+		b, _ = x.columns[i].appendValue(b, value)
 	}
 	return b
 }
