@@ -89,7 +89,7 @@ func (c *Catalog) compute(x *index, key string, row []byte) (r result, err error
 		return nil, nil
 	}
 
-	r = x.appendValues(append(make(result, 0, 48), byte(x.scannedKind())), values)
+	r = x.appendValues(append(make(result, 0, 24), byte(x.scannedKind())), values)
 	if size := len(r) - 1; size > format.MaxComputedValues {
 		return nil, fmt.Errorf("its values have %d bytes, the maximum is %d", size, format.MaxComputedValues)
 	}
@@ -107,11 +107,14 @@ func (c *Catalog) claimReport(x *index) bool {
 
 // computeForPut returns the results of a row that a handler writes, or a status error that refuses
 // the row. A client therefore cannot store a row that would make the reads of an index fail.
-func (c *Catalog) computeForPut(r Row) (results rowResults, _ error) {
-	if r.Value == nil {
+func (c *Catalog) computeForPut(r Row) (rowResults, error) {
+	indexes := c.computed[r.Table]
+	if len(indexes) == 0 || r.Value == nil {
 		return nil, nil
 	}
-	for _, x := range c.computed[r.Table] {
+
+	results := make(rowResults, len(indexes))
+	for i, x := range indexes {
 		computed, err := c.compute(x, r.Key, r.Value)
 		if err != nil {
 			code := codes.InvalidArgument
@@ -120,19 +123,22 @@ func (c *Catalog) computeForPut(r Row) (results rowResults, _ error) {
 			}
 			return nil, status.Errorf(code, "understudy: the %v cannot include row %.200q: %v", x, r.Key, err)
 		}
-		results = append(results, computed)
+		results[i] = computed
 	}
 	return results, nil
 }
 
 // computeForStored returns the results of a row that is committed or restored. It cannot refuse the
 // row, which another release may have accepted, so a failure becomes the row's result.
-func (c *Catalog) computeForStored(r record) (results rowResults) {
-	if len(c.computed) == 0 || r.value == nil {
+func (c *Catalog) computeForStored(r record) rowResults {
+	if r.value == nil || !c.hasComputed(r.id) {
 		return nil
 	}
+
 	table, key := r.id.split()
-	for _, x := range c.computed[table] {
+	indexes := c.computed[table]
+	results := make(rowResults, len(indexes))
+	for i, x := range indexes {
 		computed, err := c.compute(x, key, r.value)
 		if err != nil {
 			computed = result{byte(failureEntry)}
@@ -140,7 +146,7 @@ func (c *Catalog) computeForStored(r record) (results rowResults) {
 				c.OnFuncFailure(FuncFailure{Index: x.Index, Key: key, Cause: err})
 			}
 		}
-		results = append(results, computed)
+		results[i] = computed
 	}
 	return results
 }
