@@ -8,6 +8,8 @@ import (
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/protobuf/types/known/typepb"
+
+	"github.com/understudy-rpc/understudy/internal/slot"
 )
 
 // pageLengths returns the number of rows in each page of q.
@@ -146,4 +148,32 @@ func TestPageContinuesAfterADeletedRow(t *testing.T) {
 	if len(rows) != 1 || rows[0].(*typepb.Field).GetNumber() != 2 || next != "" {
 		t.Errorf("got %v and the token %q, want only the last row", rows, next)
 	}
+}
+
+// A position says nothing about the rows of other slots. With it, a list would silently skip those
+// that sort before it.
+func TestTokenOfAllKeysIsValidOnlyForTheSameSlots(t *testing.T) {
+	t.Parallel()
+	x := newComputed(0, numberByName)
+	db := fieldDB(t, x)
+	for _, key := range []string{"a/1", "a/2", "b/1", "b/2"} {
+		putField(t, db, key, new(typepb.Field))
+	}
+	resume := func(q Query, before, after *slot.Share) error {
+		db.SetOwned(before)
+		_, token := db.BeginRead(nil).Page(q, PageRequest{Size: 1}, emptyField)
+		db.SetOwned(after)
+		tx := db.BeginRead(nil)
+		tx.Page(q, PageRequest{Token: token}, emptyField)
+		return tx.Err()
+	}
+
+	for _, q := range []Query{{Table: "t"}, {Table: "t", Index: x}} {
+		checkError(t, resume(q, shareOf("b"), shareOf("a")), codes.InvalidArgument, "page token")
+		checkError(t, resume(q, shareOf("b"), shareOf("a", "b")), codes.InvalidArgument, "page token")
+		checkError(t, resume(q, nil, shareOf("b")), codes.InvalidArgument, "page token")
+		must(t, resume(q, shareOf("b"), shareOf("b")))
+		must(t, resume(q, nil, &slot.Share{Set: *slot.All()}))
+	}
+	must(t, resume(Query{Table: "t", Key: "b"}, shareOf("b"), shareOf("a", "b")))
 }
