@@ -144,10 +144,11 @@ func AddSource(record, source *pb.Schema) *pb.Schema {
 	return next
 }
 
-// WithoutKeyedRequests returns a copy of release without the types of its requests, which a group
-// cannot store before format.CarryProtocol.
-func WithoutKeyedRequests(release *pb.Schema) *pb.Schema {
+// BeforeCarryProtocol returns a copy of release without what a group cannot store before
+// format.CarryProtocol: the types of its requests, and the layouts of its views.
+func BeforeCarryProtocol(release *pb.Schema) *pb.Schema {
 	earlier := shallowCopy(release)
 	earlier.KeyedRequests = nil
+	earlier.IndexLayouts = slices.DeleteFunc(slices.Clone(release.GetIndexLayouts()), (*pb.IndexLayout).GetComputed)
 	return earlier
 }

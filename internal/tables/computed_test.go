@@ -324,25 +324,48 @@ func TestSumIsExactAgainOnceItFits(t *testing.T) {
 	}
 }
 
-func TestEstimateIsEqualWithoutTheFuncAndCoversNewRows(t *testing.T) {
+func TestComputedGrowthIsExactAndItsBoundNeedsNoFunc(t *testing.T) {
 	t.Parallel()
-	for _, x := range []*Index{newComputed(0, numberByName), newComputed(1, numberByName), newSum(0, numberByName),
-		newSum(1, numberByName)} {
-		db := fieldDB(t, x)
-		layouts := db.catalog.IndexLayouts()
-		row := &typepb.Field{Name: strings.Repeat("n", assumedTextSize-2)}
-		with := db.Begin(wire.Protocol, nil)
-		with.Put("t", "a/1", row)
-		without := fieldDB(t).Begin(wire.Protocol, nil)
-		without.Put("t", "a/1", row)
+	partial := func(f *typepb.Field) (string, int64, bool) { return f.GetName(), 1, f.GetNumber() > 0 }
+	numeric := func(f *typepb.Field) (int32, int64, bool) { return f.GetNumber(), 1, f.GetName() != "" }
+	names := []string{"", "n", strings.Repeat("n", format.MaxComputedValues-2)}
 
-		estimate := with.Growth(layouts)
-		if other := without.Growth(layouts); other != estimate || with.MaxGrowth(layouts) < estimate {
-			t.Errorf("%v: the estimate is %d, or %d without the function, and its bound is %d",
-				x, estimate, other, with.MaxGrowth(layouts))
-		}
-		if growth, err := db.Commit(with.TakeWrites(), 0); err != nil || growth > estimate {
-			t.Errorf("%v: the estimate is %d, but the growth %d: %v", x, estimate, growth, err)
+	for _, x := range []*Index{newComputed(0, partial), newComputed(1, partial), newComputed(1, numeric),
+		newSum(0, partial), newSum(1, partial), newSum(0, numeric), newSum(1, numeric)} {
+		r := rand.New(rand.NewPCG(1, 1))
+		db := fieldDB(t, x)
+		plain := fieldDB(t)
+		layouts := db.catalog.IndexLayouts()
+		for range 300 {
+			with := db.Begin(wire.Protocol, nil)
+			without := plain.Begin(wire.Protocol, nil)
+			without.Growth(layouts) // this one measures each write as it is made
+			for range 1 + r.IntN(4) {
+				key := fmt.Sprint(r.IntN(2), "/", r.IntN(3))
+				if r.IntN(4) == 0 {
+					with.Delete("t", key)
+					without.Delete("t", key)
+					continue
+				}
+				row := &typepb.Field{Name: names[r.IntN(len(names))], Number: r.Int32N(3)}
+				with.Put("t", key, row)
+				without.Put("t", key, row)
+			}
+
+			rows := with.Growth(layouts)
+			bound := with.MaxComputedGrowth(layouts)
+			computed := with.ComputedGrowth()
+			if without.Growth(layouts) != rows || without.MaxComputedGrowth(layouts) != bound {
+				t.Fatalf("%v: a replica without the function measures other values than %d and %d", x, rows, bound)
+			}
+			if computed > bound || rows+bound > with.MaxGrowth(layouts) {
+				t.Fatalf("%v: %d exceeds its bound %d, or %d+%[3]d exceeds MaxGrowth", x, computed, bound, rows)
+			}
+
+			must(t, plain.Apply(without.TakeWrites()))
+			if growth, err := db.Commit(with.TakeWrites(), 0); err != nil || growth != rows+computed {
+				t.Fatalf("%v: the growth is %d, want %d+%d: %v", x, growth, rows, computed, err)
+			}
 		}
 	}
 }

@@ -248,8 +248,10 @@ type IndexLayout struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Table string                 `protobuf:"bytes,1,opt,name=table,proto3" json:"table,omitempty"`
 	// The number of segments of a row's key that precede the columns.
-	Depth         uint32          `protobuf:"varint,2,opt,name=depth,proto3" json:"depth,omitempty"`
-	Columns       []*ColumnLayout `protobuf:"bytes,3,rep,name=columns,proto3" json:"columns,omitempty"`
+	Depth   uint32          `protobuf:"varint,2,opt,name=depth,proto3" json:"depth,omitempty"`
+	Columns []*ColumnLayout `protobuf:"bytes,3,rep,name=columns,proto3" json:"columns,omitempty"`
+	// The entry belongs to a view. The layout has its largest size, and a row may lack it. Since protocol 5.
+	Computed      bool `protobuf:"varint,4,opt,name=computed,proto3" json:"computed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -303,6 +305,13 @@ func (x *IndexLayout) GetColumns() []*ColumnLayout {
 		return x.Columns
 	}
 	return nil
+}
+
+func (x *IndexLayout) GetComputed() bool {
+	if x != nil {
+		return x.Computed
+	}
+	return false
 }
 
 type ColumnLayout struct {
@@ -695,11 +704,12 @@ const file_understudy_v1_schema_proto_rawDesc = "" +
 	"\x05files\x18\x02 \x01(\fR\x05files\"@\n" +
 	"\fKeyedRequest\x12\x16\n" +
 	"\x06method\x18\x01 \x01(\tR\x06method\x12\x18\n" +
-	"\amessage\x18\x02 \x01(\tR\amessage\"p\n" +
+	"\amessage\x18\x02 \x01(\tR\amessage\"\x8c\x01\n" +
 	"\vIndexLayout\x12\x14\n" +
 	"\x05table\x18\x01 \x01(\tR\x05table\x12\x14\n" +
 	"\x05depth\x18\x02 \x01(\rR\x05depth\x125\n" +
-	"\acolumns\x18\x03 \x03(\v2\x1b.understudy.v1.ColumnLayoutR\acolumns\"N\n" +
+	"\acolumns\x18\x03 \x03(\v2\x1b.understudy.v1.ColumnLayoutR\acolumns\x12\x1a\n" +
+	"\bcomputed\x18\x04 \x01(\bR\bcomputed\"N\n" +
 	"\fColumnLayout\x12!\n" +
 	"\fdefault_size\x18\x01 \x01(\rR\vdefaultSize\x12\x1b\n" +
 	"\ttext_path\x18\x02 \x03(\x04R\btextPath\"\xba\x01\n" +

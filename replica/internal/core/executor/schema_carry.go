@@ -31,7 +31,7 @@ func (m *Machine) declarations() *pb.Schema {
 	if m.RemembersReleases() {
 		return m.app.Release()
 	}
-	return schema.WithoutKeyedRequests(m.app.Release())
+	return schema.BeforeCarryProtocol(m.app.Release())
 }
 
 // PrimarySchema returns what this release must merge into the schema record to become the primary:

@@ -9,6 +9,7 @@ import (
 	"github.com/understudy-rpc/understudy/internal/format"
 	"github.com/understudy-rpc/understudy/internal/tables"
 	"github.com/understudy-rpc/understudy/internal/turn"
+	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/quota"
 )
 
@@ -42,25 +43,27 @@ func (t *Turn) discardAfterEffect(tx *tables.Tx) {
 }
 
 // needsSpace reports whether the writes of tx need the primary's permission under the state quota,
-// and returns the request for it. They do if they grow the state by more than allowance bytes. tx
-// is nil without tables, and late is set if the call may have had a side effect.
+// and returns the request for it. They do if they may grow the state by more than allowance bytes.
+// tx is nil without tables, and late is set if the call may have had a side effect.
 //
-// The request's class decides how much of the reserve it may use; a higher class gets more. Only
-// the class can differ between replicas.
+// Replicas agree on whether the writes need permission, but not on the request. Its growth includes
+// what this replica's views add, and its class follows this release's declarations.
 func (t *Turn) needsSpace(tx *tables.Tx, allowance int, late bool) (r quota.Request, needed bool) {
 	// Try the cheap upper bound before the exact growth. A failed transaction commits nothing.
-	if tx == nil || tx.MaxGrowth(t.growth.indexes) <= allowance || tx.Err() != nil {
+	indexes := t.indexLayouts()
+	if tx == nil || tx.MaxGrowth(indexes) <= allowance || tx.Err() != nil {
 		return r, false
 	}
-	r = quota.Request{Class: t.class(), Growth: tx.Growth(t.growth.indexes)}
-	if r.Growth <= allowance {
+	growth := tx.Growth(indexes)
+	if growth+tx.MaxComputedGrowth(indexes) <= allowance {
 		return r, false
 	}
+	r = quota.Request{Class: t.class(), Growth: growth + tx.ComputedGrowth()}
 
 	// A side effect cannot be undone, so the writes that follow it may use the reserve. Remember
 	// that the method writes late, so that the primary can refuse later calls before their side
-	// effects.
-	if late {
+	// effects. Neither applies if the turn holds the space already.
+	if late && int64(r.Growth) > t.growth.space.reserved.Load() {
 		t.method.growth.ObserveLate()
 		r.Class = max(r.Class, quota.Accepted)
 	}
@@ -73,13 +76,22 @@ func (t *Turn) needsSpace(tx *tables.Tx, allowance int, late bool) (r quota.Requ
 	return r, true
 }
 
+// indexLayouts returns the indexes with which the turn's writes are measured. If all replicas run
+// the handler, those must be the record's, although it omits views before format.CarryProtocol.
+func (t *Turn) indexLayouts() []*pb.IndexLayout {
+	if t.method.Ordinary || t.method.PrimaryOnly {
+		return t.m.app.Release().GetIndexLayouts()
+	}
+	return t.growth.indexes
+}
+
 // allowsEffect reports whether a handler with the writes of tx, which may be nil, may start its
 // first side effect.
 //
 // The primary sets StopEffects if later writes may not fit. A handler that has shrunk the state so
 // far is exempt, and one whose transaction has failed keeps that error.
 func (t *Turn) allowsEffect(tx *tables.Tx) bool {
-	return t.flags()&quota.StopEffects == 0 || tx == nil || tx.Err() != nil || tx.Growth(t.growth.indexes) < 0
+	return t.flags()&quota.StopEffects == 0 || tx == nil || tx.Err() != nil || tx.Growth(t.indexLayouts()) < 0
 }
 
 // admitEffect fails the transaction of a unary handler if e would be its first side effect, and the
@@ -94,7 +106,7 @@ func (t *Turn) admitEffect(ctx context.Context, e *turn.Effect) {
 	case t.growth.effects > 0: // it is too late for a harmless refusal
 	case !t.allowsEffect(t.env.Tx):
 		t.refuse()
-	case e.Call == nil || t.growth.granted == 0: // a series of one-way calls needs no request for each
+	case e.Call == nil || !t.growth.hasGrant: // a series of one-way calls needs no request for each
 		t.admitWrites(ctx)
 	}
 }
@@ -111,14 +123,21 @@ func (t *Turn) admitWrites(ctx context.Context) {
 	}
 
 	// With the flag Exceeded, the primary has refused any growth in advance. That does not apply
-	// after a side effect, when the call may use the reserve.
-	mayRequest := late || t.flags()&quota.Exceeded == 0
+	// after a side effect, when the call may use the reserve. Nor does it if the writes change a
+	// view, because only the primary can then say whether they grow the state.
+	changesView := t.env.Tx.MaxComputedGrowth(t.growth.indexes) > 0
+	mayRequest := late || changesView || t.flags()&quota.Exceeded == 0
+
+	// A grant covers the views only as they are now, because a later Put of the same row may add
+	// more. Measure the rest before the request, during which the handler's coroutines may write.
+	withoutViews := t.env.Tx.Growth(t.growth.indexes)
 	if !mayRequest || !t.requestSpace(ctx, r, late) {
 		t.refuse()
 		return
 	}
 
-	t.growth.granted = r.Growth
+	t.growth.granted = withoutViews
+	t.growth.hasGrant = true
 	t.growth.space.reserve(r.Growth) // a backup may take over before the turn ends
 }
 
@@ -195,7 +214,7 @@ func (r *primaryRun) admitEffect() error {
 // above the quota (Exceeded) does not get.
 func (t *Turn) hasSpace(tx *tables.Tx, f quota.Flags) bool {
 	request, needed := t.needsSpace(tx, f.Allowance(), false)
-	if !needed {
+	if !needed || request.Growth <= f.Allowance() { // views may add less than their bound
 		return true
 	}
 	return f&quota.Exceeded == 0 && t.grant(request)
@@ -269,7 +288,8 @@ func (st *Stream) admitWrites() {
 		return
 	}
 
-	growth := tx.Growth(t.growth.indexes)
+	// A stream cannot ask the primary what the views add either, so it must assume the most.
+	growth := tx.Growth(t.growth.indexes) + tx.MaxComputedGrowth(t.growth.indexes)
 	if growth <= 0 || t.growth.streamed+growth <= f.Allowance() {
 		t.growth.streamed += growth
 		return

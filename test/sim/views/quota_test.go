@@ -1,0 +1,170 @@
+package views
+
+import (
+	"context"
+	"strconv"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/understudy-rpc/understudy"
+	"github.com/understudy-rpc/understudy/internal/testutil/testservice"
+	"github.com/understudy-rpc/understudy/journal"
+	"github.com/understudy-rpc/understudy/replica"
+	"github.com/understudy-rpc/understudy/understudytest"
+)
+
+// An editor changes the charge with the ID in JsonName. It deletes one whose amount is 0.
+type editor struct{}
+
+const editorPrefix = "/test.Editor/"
+
+var editorDescription = testservice.Describe("test.Editor",
+	testservice.Unary("Edit", editor.edit).Key("name"),
+	testservice.Unary("EditOnPrimary", editor.edit).Key("name"),
+	testservice.Unary("EditAroundEffect", editor.editAroundEffect).Key("name"),
+	testservice.Streaming[editor, *charge, *charge]("EditInStream", false, true, editor.editInStream).Key("name"))
+
+func (editor) edit(ctx context.Context, c *charge) (*charge, error) {
+	if key := understudy.Key(c.Name, c.JsonName); c.Number == 0 {
+		charges.Delete(ctx, key)
+	} else {
+		charges.Put(ctx, key, c)
+	}
+	return new(charge), nil
+}
+
+// editAroundEffect is granted space for a row that grows no view, and then replaces that row.
+func (e editor) editAroundEffect(ctx context.Context, c *charge) (*charge, error) {
+	if row, exists := charges.Get(ctx, understudy.Key(c.Name, c.JsonName)); exists {
+		charges.Put(ctx, understudy.Key(c.Name, c.JsonName), row)
+	}
+	_, err := understudy.SideEffect(ctx, "nothing", func(context.Context) ([]byte, error) { return nil, nil })
+	if err != nil {
+		return nil, err
+	}
+	return e.edit(ctx, c)
+}
+
+func (e editor) editInStream(stream grpc.ServerStream) error {
+	c := new(charge)
+	if err := stream.RecvMsg(c); err != nil {
+		return err
+	}
+	reply, _ := e.edit(stream.Context(), c)
+	return stream.SendMsg(reply)
+}
+
+// The amounts of a charge. Both have the same encoded size.
+const (
+	small = 1
+	large = 2
+)
+
+// growingViews has each way in which a view can grow while its row keeps its size.
+var growingViews = map[string]understudy.Declaration{
+	"row joins": understudy.NewIndexFunc(charges, 0, func(_ understudy.Path, c *charge) (int32, bool) {
+		return c.Number, c.Number == large
+	}),
+	"text grows": understudy.NewIndexFunc(charges, 1, func(_ understudy.Path, c *charge) (string, bool) {
+		return strings.Repeat("x", 1000*int(c.Number-small)), true
+	}),
+	"group splits": understudy.NewSum(charges, 0, func(_ understudy.Path, c *charge) (string, int64, bool) {
+		return strings.Repeat(c.JsonName, int(c.Number-small)), 0, true
+	}),
+}
+
+func editorRelease(views ...understudy.Declaration) understudytest.Release {
+	return understudytest.Release{Version: "1", Tables: append(views, charges),
+		Register: func(r grpc.ServiceRegistrar) { r.RegisterService(&editorDescription, editor{}) }}
+}
+
+// edit calls a method of the editor.
+func (c client) edit(method string, id int, amount int32) error {
+	ctx, cancel := context.WithTimeout(c.Context(), time.Minute)
+	defer cancel()
+	req := &charge{Name: "a", JsonName: strconv.Itoa(id), Number: amount}
+	if method != "EditInStream" {
+		return c.conn.Invoke(ctx, editorPrefix+method, req, new(charge))
+	}
+
+	stream, err := c.conn.NewStream(ctx, &grpc.StreamDesc{ServerStreams: true}, editorPrefix+method)
+	if err != nil {
+		return err
+	}
+	_ = stream.SendMsg(req) // RecvMsg returns any error
+	_ = stream.CloseSend()
+	return stream.RecvMsg(new(charge))
+}
+
+// One backup lacks the view. The cluster fails the test if a replica is quarantined.
+func TestUpdatesCannotGrowAViewBeyondTheQuota(t *testing.T) {
+	for name, view := range growingViews {
+		for _, method := range []string{"Edit", "EditOnPrimary", "EditAroundEffect", "EditInStream", "ordinary"} {
+			t.Run(name+"/"+method, func(t *testing.T) {
+				synctest.Test(t, func(t *testing.T) { testUpdatesAtTheQuota(t, view, method) })
+			})
+		}
+	}
+}
+
+func testUpdatesAtTheQuota(t *testing.T, view understudy.Declaration, method string) {
+	const quota = 16 << 10
+	limit := quota * 17 / 16
+	opts := []understudytest.Option{understudytest.Journals(journal.Sync),
+		understudytest.ReplicaOptions(replica.WithStateQuota(quota))}
+	switch method {
+	case "ordinary":
+		method = "Edit"
+		opts = append(opts, understudytest.OrdinaryHandlers())
+	case "EditOnPrimary":
+		opts = append(opts, understudytest.ReplicaOptions(replica.WithPrimaryOnly(editorPrefix+method)))
+	case "EditAroundEffect":
+		limit = quota * 19 / 16 // writes after a side effect may use the reserve
+	}
+
+	g := editorRelease(view).Start(t, 3, opts...)
+	must(t, g.Deploy(editorRelease(), (g.Primary()+1)%3))
+	c := client{t, g.Dial("client")}
+	size := func() int { return g.Replica(g.Primary()).Status().State.Bytes }
+
+	rows := 0
+	for ; size() < quota*3/4; rows++ {
+		must(t, c.edit("Edit", rows, small))
+	}
+	last := rows - 1
+	var err error
+	for id := 0; id < rows && err == nil; id++ {
+		err = c.edit(method, id, large)
+	}
+	if err == nil || size() > limit {
+		t.Fatalf("the updates ended with %v at %d bytes, want a refusal within %d", err, size(), limit)
+	}
+	if method == "EditAroundEffect" {
+		return
+	}
+
+	// A full group admits what does not grow it. A stream cannot ask, so it can only delete.
+	for ; size() < quota; rows++ {
+		must(t, c.edit("Edit", rows, small))
+	}
+	if err := c.edit(method, last, large); status.Code(err) != codes.ResourceExhausted {
+		t.Errorf("an update in a full group returned %v", err)
+	}
+	if method != "EditInStream" {
+		must(t, c.edit(method, 0, large))
+		must(t, c.edit(method, 0, small))
+	}
+	for id := range 10 {
+		must(t, c.edit(method, id, 0))
+	}
+
+	g.PowerCut(0, 1, 2) // each replica replays the decisions
+	must(t, g.Deploy(editorRelease(view)))
+	must(t, g.Compare())
+}
