@@ -80,3 +80,13 @@ func TestReleaseMayLackRowsExactlyIfItHasBeenThePrimary(t *testing.T) {
 		}
 	}
 }
+
+// A build of an earlier protocol would stop at the unknown field that marks a view's layout.
+func TestEarlierProtocolStoresNoLayoutOfAView(t *testing.T) {
+	t.Parallel()
+	release := &pb.Schema{IndexLayouts: []*pb.IndexLayout{{Table: "view", Computed: true}, {Table: "index"}}}
+	stored := BeforeCarryProtocol(release).GetIndexLayouts()
+	if len(stored) != 1 || stored[0].GetTable() != "index" || release.IndexLayouts[0].GetTable() != "view" {
+		t.Errorf("the record has the layouts %v, and the release %v", stored, release.IndexLayouts)
+	}
+}

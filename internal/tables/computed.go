@@ -153,6 +153,9 @@ func (c *Catalog) computeForStored(r record) rowResults {
 
 // computeForCommit returns the results of each record, or nil if none has any.
 func (c *Catalog) computeForCommit(records []record) (all commitResults) {
+	if len(c.computed) == 0 {
+		return nil
+	}
 	for i, r := range records {
 		if results := c.computeForStored(r); results != nil {
 			if all == nil {
