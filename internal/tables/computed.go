@@ -41,8 +41,10 @@ type result []byte
 
 const amountSize = 8
 
+// kind returns the kind of the entry that r leads to. r must not be nil.
 func (r result) kind() entryKind { return entryKind(r[0]) }
 
+// columns returns the encoded values that the function has returned.
 func (r result) columns() []byte {
 	if r.kind() == totalEntry {
 		return r[1 : len(r)-amountSize]
@@ -50,6 +52,7 @@ func (r result) columns() []byte {
 	return r[1:]
 }
 
+// amount returns what the row adds to its group's sum. The kind of r must be totalEntry.
 func (r result) amount() int64 { return int64(binary.BigEndian.Uint64(r[len(r)-amountSize:])) }
 
 // rowResults holds a row's result for each computed index of its table. It is nil for a deletion,
@@ -68,7 +71,9 @@ type FuncFailure struct {
 // deterministic handler must be equal on all replicas.
 var errPanicked = errors.New("its function has panicked; see the replica's log")
 
-// compute calls the function of x for an existing row.
+// compute calls the function of x for an existing row, and encodes what it returns. The result is
+// nil if the index omits the row, because the function says so, or because the row's key has too
+// few segments. The error reports a panic, or values that are too large.
 func (c *Catalog) compute(x *index, key string, row []byte) (r result, err error) {
 	if _, isIndexed := ancestor(key, x.Depth); !isIndexed {
 		return nil, nil
@@ -105,8 +110,9 @@ func (c *Catalog) claimReport(x *index) bool {
 	return c.OnFuncFailure != nil && x.hasFailed.CompareAndSwap(false, true)
 }
 
-// computeForPut returns the results of a row that a handler writes, or a status error that refuses
-// the row. A client therefore cannot store a row that would make the reads of an index fail.
+// computeForPut calls the functions of the table's computed indexes for a row that a handler
+// writes. It returns their results, or a status error that refuses the row. A client therefore
+// cannot store a row that would make the reads of an index fail.
 func (c *Catalog) computeForPut(r Row) (rowResults, error) {
 	indexes := c.computed[r.Table]
 	if len(indexes) == 0 || r.Value == nil {
@@ -170,6 +176,7 @@ func (c *Catalog) computeForCommit(records []record) (all commitResults) {
 // commitResults holds the results of each record of a commit. It may be nil if none has any.
 type commitResults []rowResults
 
+// at returns the results of record i.
 func (all commitResults) at(i int) rowResults {
 	if all == nil {
 		return nil
@@ -180,6 +187,7 @@ func (all commitResults) at(i int) rowResults {
 // checkFailures returns a status error if the function of c's index has failed for a row that the
 // scan covers. The scan would otherwise silently lack that row. The caller must hold tx.mu.
 func (tx *Tx) checkFailures(c *cursor) error {
+	// Scan the markers of failed rows. Their IDs have the scan's prefix, but for the kind.
 	prefix := bytes.Clone(c.prefix)
 	prefix[kindOffset] = byte(failureEntry)
 	failures := *c

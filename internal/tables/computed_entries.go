@@ -40,14 +40,16 @@ func (x *index) scannedKind() entryKind {
 	return rowEntry
 }
 
-// resultID returns the ID of a row's resultEntry.
+// resultID returns the ID of the entry that stores the function's result for the row with the given
+// slot and key.
 func (x *index) resultID(s slot.ID, key string) rowID {
 	b := x.appendNumber(make([]byte, 0, 128), resultEntry)
 	b = binary.BigEndian.AppendUint16(b, uint16(s))
 	return rowID(append(b, key...))
 }
 
-// entryID returns the ID of the entry to which a row's result leads, or "" if r is nil.
+// entryID returns the ID of the entry to which a row's result r leads: the row's place in the
+// index, the total of its group, or the marker of a failure. It returns "" if r is nil.
 func (x *index) entryID(key string, r result) rowID {
 	if r == nil {
 		return ""
@@ -63,7 +65,8 @@ func (x *index) entryID(key string, r result) rowID {
 	return rowID(b)
 }
 
-// computedEntriesOf returns the IDs of the entries to which a row leads in any of the views.
+// computedEntriesOf returns the IDs of the entries to which a row leads in the computed indexes of
+// its table. It looks in each of the given views, which are versions of the whole DB.
 func (c *Catalog) computedEntriesOf(row rowID, views ...*view) (ids []rowID) {
 	table, key := row.split()
 	for _, x := range c.computed[table] {
@@ -104,8 +107,9 @@ type entryStore interface {
 	set(entry record, old []byte)
 }
 
-// updateComputed changes the computed indexes when r, which has the given results, replaces the
-// value old. It returns the change of the footprint.
+// updateComputed updates the computed indexes of a table for a write. r is the new row or a
+// deletion, old the row's former value, and results what the functions have returned for r. It
+// returns the change of the footprint, which is the size that counts toward the state quota.
 func (c *Catalog) updateComputed(entries entryStore, r record, old []byte, results rowResults) (growth int) {
 	table, key := r.id.split()
 	for i, x := range c.computed[table] {
@@ -139,7 +143,8 @@ type indexUpdate struct {
 	growth         int // of the footprint, so far
 }
 
-// replaceResult undoes the row's stored result, and applies the new one.
+// replaceResult undoes the row's stored result, and applies the new one, is. Either is nil if the
+// row does not exist, or if the index omits it.
 func (u *indexUpdate) replaceResult(is result) {
 	id := u.index.resultID(u.slot, u.key)
 	was := result(u.entries.get(id))
@@ -206,6 +211,7 @@ func (u *indexUpdate) addToTotal(group rowID, change total) {
 	}
 }
 
+// set replaces the value old of an entry, and adds the change of its footprint to u.growth.
 func (u *indexUpdate) set(id rowID, value, old []byte) {
 	u.growth += u.index.entryFootprint(id, value) - u.index.entryFootprint(id, old)
 	u.entries.set(record{id, value}, old)
@@ -242,6 +248,7 @@ type committedEntries struct {
 	totals changedTotals
 }
 
+// get returns the value of an entry, which for a total includes the commit's earlier rows.
 func (c *committedEntries) get(id rowID) []byte {
 	if value, ok := c.totals[id]; ok {
 		return value
@@ -249,6 +256,8 @@ func (c *committedEntries) get(id rowID) []byte {
 	return c.view.entries.Get(id)
 }
 
+// set writes the entry, or keeps it for finish if it is a total. It tells the watches and the
+// listeners of the change at once.
 func (c *committedEntries) set(entry record, old []byte) {
 	if !c.totals.add(entry) {
 		c.view.applyEntry(entry, old)
@@ -270,12 +279,14 @@ func (c *committedEntries) finish() {
 // bufferedEntries is the entryStore of a transaction's overlay. It requires Tx.mu.
 type bufferedEntries struct{ tx *Tx }
 
+// get returns the value of an entry as the transaction sees it, with its uncommitted writes.
 func (b bufferedEntries) get(id rowID) []byte {
 	tx := b.tx
 	r := tx.entries.first(tx.db, span{id, id + "\x00"}, false)
 
-	// A move may add or delete the rows of other slots at any time. A buffered total must leave
-	// them out, because it would not follow those changes.
+	// A committed total of depth 0 includes the rows of slots that this shard does not own, which a
+	// move may add or delete at any time. Leave those out, because the caller buffers a new total,
+	// which would not follow such changes.
 	if r.value != nil && isTotalOfAllSlots(tx.db.catalog, id) && !tx.entries.hasPut(id) {
 		return tx.db.ownedTotal(nil, id, tx.Owned())
 	}

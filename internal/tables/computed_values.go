@@ -75,7 +75,8 @@ func columnOfType(name string, t reflect.Type, descending bool) (column, error) 
 	return c, nil
 }
 
-// Values returns one value for each column: the fields of a struct, or else the argument itself.
+// Values splits a value that the function of a computed index returns into its columns: the fields
+// of a struct, or else the value itself.
 func Values(values any) []any {
 	v := reflect.ValueOf(values)
 	if !v.IsValid() || !isTuple(v.Type()) {

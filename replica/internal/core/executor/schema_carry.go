@@ -80,8 +80,9 @@ func (a *App) newStandIns(record *pb.Schema) map[string]*Method {
 	for _, o := range lacked {
 		m := &Method{Name: o.GetMethod(), Options: options.Options{ReadOnly: o.GetReadOnly(), OneWay: o.GetOneWay()}}
 
-		// A stand-in must find the same keys as the primary. If it locked all keys instead, the
-		// call's idempotency record would get another slot, and a retry could run after a move.
+		// A stand-in must find the same keys as the primary, because they determine the slot under
+		// which the call's idempotency key is stored. With another slot, that key would stay behind
+		// when the rows move to another shard, and a retry would run again there.
 		if len(o.GetKey()) > 0 && !m.ReadOnly {
 			request := requests[m.Name]
 			if request == nil || m.SetKey(o.GetKey(), request) != nil {
@@ -134,8 +135,8 @@ func (m *Machine) loggedTimer(w *pb.Wake) *Method {
 	return &Method{Name: tables.TimerTable(name)}
 }
 
-// isTaskTimer reports whether the timer in row belongs to a task, which this release may only
-// carry.
+// isTaskTimer reports whether the timer in row belongs to a task. If this release does not declare
+// the timer, the group's schema record tells.
 func (m *Machine) isTaskTimer(row tables.Row) bool {
 	if !m.rows.IsCarried(row.Table) {
 		return m.rows.Catalog().TaskOf(row.Table) != nil
