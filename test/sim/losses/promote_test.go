@@ -7,7 +7,9 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/replica"
+	"github.com/understudy-rpc/understudy/understudytest/simnet"
 )
 
 // upgrade restarts replicas with another release, one at a time.
@@ -283,5 +285,57 @@ func TestPromotionHoldsBackALaterTimerOnlyIfItMayHaveFired(t *testing.T) {
 				}
 			})
 		})
+	}
+}
+
+// A joiner cannot know that its donor's replay is in doubt. If it were admitted without the marks,
+// and the donor then failed, the joiner would take over and pay again.
+func TestJoinerIsAdmittedOnlyWithTheMarksOfAnAcceptedReplay(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		const joiner = 3
+		d := deploy(t, way{replicas: 4}, false, false)
+		d.shop.Stop(joiner)
+		d.disks[joiner].Crash()
+		d.loseDisk(joiner)
+		d.client = d.dial(d.shop)
+		time.Sleep(time.Second)
+		d.checkOut()
+		d.crash(0, 1, 2)
+		d.restartAll(renamesCheckout)
+
+		// The new primary logs the marks once its backups have synced its log, and the joiner has its
+		// state by then. The marks take longer to arrive than the store takes to admit the joiner.
+		donor := d.longestLog()
+		for i, disk := range d.disks {
+			if i != donor && i != joiner {
+				disk.SetLatency(2 * time.Second)
+			}
+			d.shop.Network().Slow(simnet.Link{From: host(donor), To: host(i)}, 20*time.Millisecond)
+		}
+		go func() { _ = d.promote(donor, false) }() // the donor is killed
+		d.awaitView(func(v election.State) bool {
+			return slices.ContainsFunc(v.InSync, func(m election.Member) bool { return m.Name == host(joiner) })
+		})
+		for i := range d.disks { // what is still in flight is lost
+			d.shop.Network().Reset(host(donor), host(i))
+		}
+		d.crash(donor)
+
+		d.shop.Primary()
+		time.Sleep(40 * time.Second)
+		if letters := d.deadLetters(); len(letters) != 1 || d.paid(checkout) != 1 {
+			t.Errorf("got the dead letters %q and %d payments, want one of each", letters, d.paid(checkout))
+		}
+	})
+}
+
+// awaitView returns within a millisecond of the store's first state that matches.
+func (d *deployment) awaitView(matches func(election.State) bool) {
+	d.t.Helper()
+	for deadline := time.Now().Add(time.Minute); !matches(d.shop.View()); time.Sleep(time.Millisecond) {
+		if time.Now().After(deadline) {
+			d.t.Fatalf("the store still has the state %+v", d.shop.View())
+		}
 	}
 }

@@ -55,6 +55,8 @@ import (
 //     work of the entries after the last one whose digest or checksum has matched, or every planned
 //     upgrade would leave dead letters. The same applies to the replay of another version's log,
 //     and to a skip of a handler whose end has no checksum.
+//
+// A primary that logs marks neither serves nor admits a joiner until its peers have them.
 
 // A Loss describes how a group has come to lack entries, or their original effects.
 type Loss struct {

@@ -273,7 +273,13 @@ func (tr *Tracker) Echo(p *Peer, ret lease.Return, elapsed time.Duration) bool {
 func (tr *Tracker) MayAdmit(p *Peer, k orderstate.OrderNum, isDurable bool, in Input) bool {
 	effectNeedsJoiner := in.EffectWaits && tr.IsBelow(in.Floor)
 	acceptsJoiners := in.Serving || effectNeedsJoiner
-	return tr.hasAcknowledged(p, k) && tr.isStableWithout((*Peer).IsRetained, k, isDurable) && acceptsJoiners
+	return tr.hasAcknowledged(p, k) && tr.IsStableButForRetained(k, isDurable) && acceptsJoiners
+}
+
+// IsStableButForRetained reports whether all required peers have entry k, except for the failed
+// members that the floor retains. isDurable reports whether the primary's journal has it.
+func (tr *Tracker) IsStableButForRetained(k orderstate.OrderNum, isDurable bool) bool {
+	return tr.isStableWithout((*Peer).IsRetained, k, isDurable)
 }
 
 // BeginAdd must precede the write that adds a joiner to the in-sync set. From now on the joiner is
