@@ -32,12 +32,11 @@
 //
 // On any address but loopback, [Replica.Serve] demands [WithJournal], and mutual TLS through
 // [WithPeerListener], whose certificate must list the advertised host. Give that listener a fixed
-// port, or a killed replica waits 2 to 3 s for its name. A program that calls this package's [New]
-// must also remember the following:
+// port, or a killed replica waits 2 to 3 s for its name. A server with interceptors also needs
+// [WithSessionAuth] or [WithoutSessionAuth], because each client's session stream bypasses them.
+// A program that calls this package's [New] must also remember the following:
 //
 //   - Pass [WithoutBootstrap], so that no replica creates a second group.
-//   - Pass [WithSessionAuth] if interceptors authenticate the callers, because each client's
-//     session stream bypasses them.
 //   - List all members of etcd in the target, as in etcd://etcd-1:2379,etcd-2:2379/greeter. Append
 //     ?prefix=/payments/ for another key prefix.
 //   - Report readiness with [WithHealthServer], so that rollouts wait for each replica.

@@ -76,6 +76,8 @@ func (n *Node) openReplica() error {
 	// Without client certificates, only the program can keep strangers from opening sessions.
 	if c.admitsStrangers() && !o.allowsOpenSessions {
 		opts = append(opts, replica.WithRequiredSessionAuth())
+	} else {
+		opts = append(opts, replica.WithoutSessionAuth())
 	}
 	var archived *archive.Journal
 	if c.Journal != "" {

@@ -2,9 +2,9 @@ package frontend
 
 import "errors"
 
-var errNoSessionAuth = errors.New("replica: the server has interceptors, but session streams bypass them, and " +
-	"clients need no certificate; add server.WithUser(authenticate, user) or replica.WithSessionAuth, or confirm " +
-	"with server.WithoutSessionAuth() that anyone may open a session")
+var errNoSessionAuth = errors.New("replica: the server has interceptors, but session streams bypass them; " +
+	"add server.WithUser(authenticate, user) or replica.WithSessionAuth; if anyone who can connect may open a " +
+	"session, confirm that with server.WithoutSessionAuth() or, for replica.New, replica.WithoutSessionAuth()")
 
 // CheckSessionAuth returns an error if the user's interceptors may be all that authenticates
 // clients. A caller whom they reject could then still open sessions: for example, it could occupy
