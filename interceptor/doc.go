@@ -106,6 +106,7 @@
 // cannot replace the error of an earlier interceptor. The client then retries Unavailable, and
 // returns Internal for ResourceExhausted. If the write has an idempotency key, a refusal such as
 // PermissionDenied becomes Unknown in any position, or a task could refund a payment that was made.
+// So does a refusal that precedes the handler's return, unless the write can no longer commit.
 //
 // Three kinds of calls have attempts of their own:
 //
@@ -266,6 +267,9 @@
 // stream. So does an ordinary write, and in the third case it always does. A panic crashes the
 // entry replica, as in plain gRPC. Wherever the entry replica runs the interceptors, they receive a
 // status in place of a Go error, and the primary logs an ordinary handler's own status, unmasked.
+// Whoever reads a journal, a snapshot or an archive then sees its text. No client does, because
+// each retry passes the interceptors again. Unknown and Internal, and so a plain Go error, are
+// logged only for a one-way call.
 //
 // # Codecs
 //
