@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"io/fs"
+	"net"
 	"os"
 	"path/filepath"
 	"strings"
@@ -12,6 +13,8 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/status"
 
 	"github.com/understudy-rpc/understudy"
@@ -123,6 +126,48 @@ func TestMaskedTextIsNeitherSentNorStored(t *testing.T) {
 			if strings.Contains(content, secret) || !strings.Contains(content, control) {
 				t.Errorf("%s: has the secret, or lacks the control", place)
 			}
+		}
+	})
+}
+
+// opaqueCredentials are like those of ALTS: an entry replica cannot describe them to the primary.
+type opaqueCredentials struct {
+	credentials.TransportCredentials
+}
+
+func (c opaqueCredentials) ServerHandshake(conn net.Conn) (net.Conn, credentials.AuthInfo, error) {
+	return conn, c, nil
+}
+
+func (opaqueCredentials) AuthType() string { return "opaque" }
+
+// The group stores the handler's status then, so each repetition must be masked again.
+func TestTextThatAnEntryReplicaMasksReachesNoClient(t *testing.T) {
+	forEach(t, ways, func(t *testing.T, w way) {
+		creds := grpc.Creds(opaqueCredentials{insecure.NewCredentials()})
+		g := build{}.start(t, w.option(translate), understudytest.ServerOptions(creds))
+		failures := map[string]*text{
+			"status": request("ann", fail(status.Error(codes.NotFound, secret))),
+			"plain":  request("ann", fail(errBug)),
+		}
+
+		sendAll := func(dial route) {
+			g.conn = dial(g)
+			for key, req := range failures {
+				g.want(key, g.send(write, req, key), masked)
+			}
+		}
+		sendAll(routes["stock at a backup"])
+		sendAll(w.dial)
+		if strings.Contains(fmt.Sprintf("%+v", g.status()), secret) {
+			t.Error("the replica's status has the secret")
+		}
+		g.failOver()
+		sendAll(w.dial)
+
+		snapshot := string(g.snapshot())
+		if !strings.Contains(snapshot, secret) || strings.Contains(snapshot, errBug.Error()) {
+			t.Error("want the text of the status in a snapshot, and not that of the plain error")
 		}
 	})
 }
