@@ -1,11 +1,14 @@
 package losses
 
 import (
+	"fmt"
+	"slices"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"github.com/understudy-rpc/understudy/election/record"
+	"github.com/understudy-rpc/understudy/replica"
 	"github.com/understudy-rpc/understudy/understudytest/simnet"
 )
 
@@ -190,6 +193,17 @@ func TestPrimaryServesAgainAfterReattachWithoutItsBackups(t *testing.T) {
 				}
 				if d.shop.View().Group.Forced {
 					t.Error("the next failover would hold back work again")
+				}
+
+				var changes []string // of the primary
+				for _, e := range d.shop.Replica(0).Status().Events {
+					if e.Kind != replica.EventJoin && e.Kind != replica.EventEviction {
+						changes = append(changes, fmt.Sprint(e.Kind, " ", e.Replica, e.From))
+					}
+				}
+				want := []string{"creation " + host(0), fmt.Sprint(replica.EventReattach, " ", host(0))}
+				if !slices.Equal(changes, want) {
+					t.Errorf("got the events %q, want %q", changes, want)
 				}
 			})
 		})

@@ -6,6 +6,7 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"google.golang.org/grpc"
@@ -66,6 +67,47 @@ func TestBurstOfLargeOutcomesWaitsWithinTheMemoryLimit(t *testing.T) {
 		const most = memoryLimit / outcomeSize
 		if n := <-counted; n == 0 || n > most {
 			t.Errorf("%d of %d handlers have continued before the log had space, want 1 to %d", n, burst, most)
+		}
+	})
+}
+
+// A call that has waited for its key has passed the limits on new calls while the log was empty.
+func TestNoHandlerStartsWhileTooManyOutcomesWait(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
+		g := build{}.startWithSlowBackups(t)
+		other := g.Dial("another client")
+		burstAt := time.Now().Add(100 * time.Millisecond)
+		freedAt := burstAt.Add(2 * time.Millisecond)
+		returnAt := func(at time.Time, reply string) handler {
+			return func(context.Context) (string, error) {
+				time.Sleep(time.Until(at))
+				return reply, nil
+			}
+		}
+
+		var calls []<-chan error
+		for i := range memoryLimit / outcomeSize {
+			calls = append(calls, g.begin(fmt.Sprint(i), returnAt(burstAt, largeText)))
+		}
+		synctest.Wait()
+
+		// Both calls of Ann arrive before the burst, and the second gets the key after it. They have
+		// their own client, or the quota on unacknowledged replies would delay them.
+		g.conn = other
+		time.Sleep(time.Until(burstAt) - 4*time.Millisecond)
+		calls = append(calls, g.begin("ann", returnAt(freedAt, "")))
+		time.Sleep(time.Millisecond)
+		started := make(chan time.Time, 1)
+		g.write("ann", func(context.Context) (string, error) {
+			started <- time.Now()
+			return "", nil
+		})
+
+		if waited := (<-started).Sub(freedAt); waited < 10*time.Millisecond {
+			t.Errorf("the handler has started %v after its key was free, before the backups could make space", waited)
+		}
+		for _, done := range calls {
+			g.must(<-done)
 		}
 	})
 }
