@@ -251,7 +251,7 @@ func (env *serverEnv) newReplica(
 		replica.WithName(host), replica.WithStore(env.store.Client("lab")), replica.WithClock(env.clock),
 		replica.WithPeerListener(peers, nil, nil), replica.WithInsecurePeers(),
 		replica.WithPeerDialer(env.net.Dialer(host)), replica.WithLogger(verbose),
-		replica.WithJournal(new(journal.Memory)),
+		replica.WithJournal(new(journal.Memory)), replica.WithoutSessionAuth(),
 	}, opts...)...)
 	if err != nil {
 		env.t.Fatal(err)

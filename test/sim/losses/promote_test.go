@@ -304,8 +304,8 @@ func TestJoinerIsAdmittedOnlyWithTheMarksOfAnAcceptedReplay(t *testing.T) {
 		d.crash(0, 1, 2)
 		d.restartAll(renamesCheckout)
 
-		// The new primary logs the marks once its backups have synced its log, and the joiner has its
-		// state by then. The marks take longer to arrive than the store takes to admit the joiner.
+		// The new primary logs the marks once its backups have synced its log, when the joiner has
+		// its state. The marks take longer to arrive than the store takes to admit the joiner.
 		donor := d.longestLog()
 		for i, disk := range d.disks {
 			if i != donor && i != joiner {

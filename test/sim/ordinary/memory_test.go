@@ -91,8 +91,8 @@ func TestNoHandlerStartsWhileTooManyOutcomesWait(t *testing.T) {
 		}
 		synctest.Wait()
 
-		// Both calls of Ann arrive before the burst, and the second gets the key after it. They have
-		// their own client, or the quota on unacknowledged replies would delay them.
+		// Both calls of Ann arrive before the burst, and the second gets the key after it. They
+		// have their own client, or the quota on unacknowledged replies would delay them.
 		g.conn = other
 		time.Sleep(time.Until(burstAt) - 4*time.Millisecond)
 		calls = append(calls, g.begin("ann", returnAt(freedAt, "")))
