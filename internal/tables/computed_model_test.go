@@ -137,7 +137,8 @@ func readPages(t *testing.T, tx *Tx, q Query, size int) (lines []string) {
 }
 
 func isFailure(lines []string) bool {
-	return len(lines) == 1 && (lines[0] == codes.Internal.String() || lines[0] == codes.OutOfRange.String())
+	failures := []string{codes.Internal.String(), codes.OutOfRange.String()}
+	return len(lines) == 1 && slices.Contains(failures, lines[0])
 }
 
 // A computedWorld has a DB with every kind of index, and its rows in a map. The roots "a" and "b"

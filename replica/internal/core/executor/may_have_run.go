@@ -219,6 +219,9 @@ func (m *Machine) markTimer(row tables.Row, loss Loss) []byte {
 	timer := tables.DecodeTimer(row.Value)
 	isOverdue := timer.GetDueUs() <= max(loss.Now, m.origin.LastTime)
 	isTask := m.isTaskTimer(row) // an operator can run a task before it is due
+
+	// If the log has fired a timer that this replica lacks, any timer may be that one under another
+	// key.
 	mayHaveRun := isOverdue || isTask || loss.Entries.firesUnknownTimer
 	if !mayHaveRun {
 		return row.Value
@@ -291,8 +294,9 @@ func (m *Machine) UnfinishedStreams() (ids []orderstate.MessageID) {
 	return ids
 }
 
-// mayHaveRun reports whether the turn's timer or request has a mark. Every replica decides that
-// alike, and for the whole turn, so a deterministic handler may depend on it.
+// mayHaveRun reports whether the turn's timer or request is marked as work that may have run before
+// a loss of data. Every replica decides that alike, and for the whole turn, so a deterministic
+// handler may depend on it.
 func (t *Turn) mayHaveRun() bool {
 	hasMarkedRequest := t.protocol >= format.PendingWorkProtocol && wire.MayHaveRunOf(t.caller) != wire.FirstRun
 	return hasMarkedRequest || tables.MayHaveRun(t.timer) != wire.FirstRun
@@ -325,6 +329,8 @@ func (m *Machine) holdBack(mark wire.MayHaveRun, value []byte) []byte {
 	}
 
 	if m.app.IsOwnService(nested.DecodeCall(value).GetTarget()) {
+		// This mark covers only other services. The own service has lost the call's effect, so the
+		// call must be delivered again.
 		if mark == wire.ForeignCallsMayHaveRun {
 			return value
 		}
