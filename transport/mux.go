@@ -137,7 +137,7 @@ func (r *request) unpack(err error) (end error) {
 	for _, o := range r.opts {
 		switch o := o.(type) {
 		case grpc.HeaderCallOption:
-			*o.HeaderAddr = headerOf(a)
+			*o.HeaderAddr = r.headerOf(a)
 		case grpc.TrailerCallOption:
 			*o.TrailerAddr = trailerOf(a)
 		}
@@ -152,6 +152,10 @@ func (r *request) unpack(err error) (end error) {
 	if m == nil {
 		return statusUnmarshal(errors.New("the destination is not a protobuf message"))
 	}
+	if raw, ok := m.(*wire.Raw); ok { // an entry replica only passes the reply on, and needs no copy
+		raw.Init(a.GetMessage())
+		return nil
+	}
 	if err := proto.Unmarshal(a.GetMessage(), m); err != nil {
 		return statusUnmarshal(err)
 	}
@@ -162,11 +166,16 @@ func (r *request) unpack(err error) (end error) {
 func isTrailersOnly(r *pb.Reply) bool { return len(r.GetStatus()) > 0 && len(r.GetHeader()) == 0 }
 
 // headerOf returns the header that gRPC's client would report for a reply.
-func headerOf(r *pb.Reply) metadata.MD {
-	if isTrailersOnly(r) {
+func (r *request) headerOf(reply *pb.Reply) metadata.MD {
+	if isTrailersOnly(reply) {
 		return nil
 	}
-	return withValue(wire.MetadataFromProto(r.GetHeader()), "content-type", wire.ContentType)
+
+	md := wire.MetadataFromProto(reply.GetHeader())
+	if hasSucceeded := len(reply.GetStatus()) == 0; r.forwarded && hasSucceeded {
+		return md // the entry replica would only remove the content type again
+	}
+	return withValue(md, "content-type", wire.ContentType)
 }
 
 // trailerOf returns the trailer that gRPC's client would report for a reply.

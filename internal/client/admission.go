@@ -164,14 +164,9 @@ func (s *session) newCall(ctx context.Context, r *Request, readOnly bool) *call 
 		c.level = r.Level
 	}
 
-	// Embed the metadata that handlers may read, so that backups execute with the same values. A
-	// call that begins again already has it.
-	if keys := s.client.keys; len(keys) > 0 && !r.prefixed {
-		r.prefixed = true
-		if b := s.client.prefix(ctx, keys, r.Principal); len(b) > 0 {
-			r.PrefixSize = len(b)
-			r.Message = append(b, r.Message...)
-		}
+	// A unary read may never leave the process, so call.prepare decides for each of its attempts.
+	if isUnaryRead := readOnly && c.stream == nil; !isUnaryRead {
+		c.embedMetadata()
 	}
 
 	// A read goes to the primary only, so it needs neither a seqNum nor a retained frame.
@@ -191,6 +186,21 @@ func (s *session) newCall(ctx context.Context, r *Request, readOnly bool) *call 
 		c.stream.bind(c)
 	}
 	return c
+}
+
+// embedMetadata puts the metadata that handlers may read before the request, so that backups
+// execute with the same values. It does nothing for a call that begins again and has it already.
+func (c *call) embedMetadata() {
+	cl := c.session.client
+	if len(cl.keys) == 0 || c.prefixed {
+		return
+	}
+
+	c.prefixed = true
+	if b := cl.prefix(c.ctx, cl.keys, c.Principal); len(b) > 0 {
+		c.PrefixSize = len(b)
+		c.Message = append(b, c.Message...)
+	}
 }
 
 // enqueue assigns the next sequence number to a request and queues it for the backups, unless the

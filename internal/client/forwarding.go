@@ -2,7 +2,6 @@ package client
 
 import (
 	"context"
-	"slices"
 
 	"github.com/understudy-rpc/understudy/election"
 	"github.com/understudy-rpc/understudy/internal/wire"
@@ -19,15 +18,30 @@ type ForwardingStore struct {
 type LocalReplica struct {
 	Group, Name string
 	// Attach replaces the RPC of the session stream to that replica. The stream ends with ctx.
-	Attach func(ctx context.Context) wire.SessionStream
+	Attach func(ctx context.Context, describe Describe) wire.SessionStream
 }
 
-// SetLocal records that the link's streams come from LocalReplica.Attach. The driver calls it in
-// place of SetConn.
-func (l *Link) SetLocal() {
+// Describe returns the Origin.Description of the call with a wire.CallID, or nil if that call has
+// ended. It spares the local replica decoding what its own process has encoded.
+type Describe func(callID uint64) Description
+
+// SetLocal records that the link's streams come from LocalReplica.Attach, and returns the argument
+// for the stream that begins. The driver calls it in place of SetConn.
+func (l *Link) SetLocal() Describe {
 	l.client.mu.Lock()
 	defer l.client.mu.Unlock()
 	l.isLocal = true
+
+	// A later session repeats the call IDs, so this stream must not see that session's callers.
+	s := l.session
+	return func(callID uint64) Description {
+		s.client.mu.Lock()
+		defer s.client.mu.Unlock()
+		if c := s.callOf(callID); c != nil {
+			return originOf(c.ctx).Description
+		}
+		return nil
+	}
 }
 
 type (
@@ -42,11 +56,18 @@ func WithForwarding(ctx context.Context) context.Context {
 
 // An Origin describes the stock client whose call a session forwards.
 type Origin struct {
-	Prefix     []byte // precedes the request; see wire.MetadataPrefix
-	Connection uint32 // see wire.Header
-	Caller     Authorizer
-	Stream     StreamObserver  // may be nil
-	Draining   <-chan struct{} // closed when a waiting call must end, because its server is stopping
+	Description Description
+	Connection  uint32 // see wire.Header
+	Caller      Authorizer
+	Stream      StreamObserver  // may be nil
+	Draining    <-chan struct{} // closed when a waiting call must end, because its server is stopping
+}
+
+// A Description tells the primary who has made a forwarded call.
+type Description interface {
+	// Prefix encodes the description, to precede the request; see wire.MetadataPrefix. It is called
+	// with a lock held, and must not block.
+	Prefix() []byte
 }
 
 // A StreamObserver follows a forwarded streaming call, even while nothing reads its messages. If
@@ -102,7 +123,10 @@ func originOf(ctx context.Context) Origin {
 
 // forwardedPrefix is the Prefix of forwarding sessions.
 func forwardedPrefix(ctx context.Context, _ []string, _ string) []byte {
-	return slices.Clip(originOf(ctx).Prefix)
+	if d := originOf(ctx).Description; d != nil {
+		return d.Prefix()
+	}
+	return nil
 }
 
 // connection returns the value of Header.connection.

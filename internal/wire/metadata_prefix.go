@@ -32,15 +32,26 @@ const PrefixKey = "understudy-prefix-bin"
 
 var errMetadataKey = errors.New("wire: a metadata key is not valid UTF-8")
 
-// MetadataPrefix returns the prefix that embeds md in a request. It fails if a key is not UTF-8.
+// CheckPrefixKeys returns an error if a key of md is not UTF-8, so that no replica could decode it.
+func CheckPrefixKeys(md metadata.MD) error {
+	for key := range md {
+		if !utf8.ValidString(key) {
+			return errMetadataKey
+		}
+	}
+	return nil
+}
+
+// MetadataPrefix returns the prefix that embeds md in a request, or the error of CheckPrefixKeys.
 func MetadataPrefix(md metadata.MD) ([]byte, error) {
+	if err := CheckPrefixKeys(md); err != nil {
+		return nil, err
+	}
+
 	const typicalKeys = 8 // a constant capacity keeps the slice on the stack
 	keys := make([]string, 0, typicalKeys)
 	size := 0
 	for key, values := range md {
-		if !utf8.ValidString(key) {
-			return nil, errMetadataKey
-		}
 		keys = append(keys, key)
 		size += 1 + protowire.SizeBytes(metadataEntrySize(key, values))
 	}
@@ -117,6 +128,15 @@ type cachedPrincipal struct {
 
 // principals can serve all groups of a process, because a result depends only on the bytes.
 var principals = principalCache{seed: maphash.MakeSeed()}
+
+// PrincipalMetadata returns metadata that has only the given principal. Like the result of
+// SplitMetadata, it may be shared.
+func PrincipalMetadata(name string) metadata.MD {
+	values := []string{name}
+	b := make([]byte, 0, 1+protowire.SizeBytes(metadataEntrySize(PrincipalKey, values)))
+	md, _ := principals.decode(appendMetadataEntry(b, PrincipalKey, values)) // the entry is well formed
+	return md
+}
 
 // decode is like UnmarshalMetadata, but its result may be shared.
 func (c *principalCache) decode(b []byte) (metadata.MD, error) {

@@ -43,7 +43,7 @@ func TestPrincipalsDoNotShareRetryBuffers(t *testing.T) {
 		return c
 	}
 	stream := begin(Request{Principal: "ada", Streaming: true})
-	large := begin(Request{Principal: "bob", Size: 1 << 20})
+	large := begin(Request{Principal: "bob", Message: make([]byte, 1<<20)})
 	if begin(Request{Principal: "ada"}).conn != begin(Request{Principal: "bob"}).conn || len(f.pool.conns) != 3 {
 		t.Errorf("got %d sessions, want one for each principal and one for small calls", len(f.pool.conns))
 	}

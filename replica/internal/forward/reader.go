@@ -3,6 +3,7 @@ package forward
 import (
 	"encoding/binary"
 	"errors"
+	"strings"
 
 	"google.golang.org/grpc/metadata"
 )
@@ -49,31 +50,56 @@ const (
 	writeBit
 )
 
-// Encode returns one byte for Unverified and IsWrite, and then the peer and each pair of a key and
-// a value.
+// Encode returns one byte for Unverified and IsWrite, and then each of r.strings with its length.
 func (r Reader) Encode() string {
-	const typicalSize = 512
-	b := make([]byte, 1, typicalSize)
+	var flags byte
 	if r.Unverified {
-		b[0] |= unverifiedBit
+		flags |= unverifiedBit
 	}
 	if r.IsWrite {
-		b[0] |= writeBit
+		flags |= writeBit
 	}
 
-	b = appendString(b, r.Peer)
-	if r.NeedsInterceptors {
-		b = appendString(appendString(b, needsInterceptorsKey), "")
+	var b strings.Builder
+	b.Grow(r.Size())
+	b.WriteByte(flags)
+	var length [lengthSize]byte
+	for s := range r.strings {
+		binary.BigEndian.PutUint32(length[:], uint32(len(s)))
+		b.Write(length[:])
+		b.WriteString(s)
 	}
-	if r.LacksValues {
-		b = appendString(appendString(b, lacksValuesKey), "")
+	return b.String()
+}
+
+// Size returns the length of the result of Encode, in bytes.
+func (r Reader) Size() int {
+	size := 1
+	for s := range r.strings {
+		size += lengthSize + len(s)
+	}
+	return size
+}
+
+// strings yields the peer, and then pairs of a key and a value. The first pairs stand for flags.
+func (r Reader) strings(yield func(string) bool) {
+	yieldPair := func(key, value string) bool { return yield(key) && yield(value) }
+	if !yield(r.Peer) {
+		return
+	}
+	if r.NeedsInterceptors && !yieldPair(needsInterceptorsKey, "") {
+		return
+	}
+	if r.LacksValues && !yieldPair(lacksValuesKey, "") {
+		return
 	}
 	for key, values := range r.Metadata {
 		for _, v := range values {
-			b = appendString(appendString(b, key), v)
+			if !yieldPair(key, v) {
+				return
+			}
 		}
 	}
-	return string(b)
 }
 
 // DecodeReader is the inverse of Reader.Encode. The primary uses it to recover the peer and the
@@ -108,10 +134,6 @@ func DecodeReader(encoded string) (Reader, error) {
 		rest = afterValue
 	}
 	return r, nil
-}
-
-func appendString(b []byte, s string) []byte {
-	return append(binary.BigEndian.AppendUint32(b, uint32(len(s))), s...)
 }
 
 func consumeString(encoded string) (s, rest string, ok bool) {

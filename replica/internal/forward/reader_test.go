@@ -20,5 +20,8 @@ func FuzzDecodeReader(f *testing.F) {
 		if got, err := DecodeReader(want.Encode()); err != nil || !reflect.DeepEqual(got, want) {
 			t.Errorf("got %v, %v; want %v", got, err, want)
 		}
+		if size := len(want.Encode()); want.Size() != size {
+			t.Errorf("Size returned %d, want %d", want.Size(), size)
+		}
 	})
 }

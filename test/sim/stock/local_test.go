@@ -133,6 +133,34 @@ func TestCallInProcessContinuesAtNextPrimary(t *testing.T) {
 	})
 }
 
+// A read in process does not embed its caller. Its retry must, or the next primary would run it
+// without the interceptors.
+func TestReadInProcessKeepsItsCallerAtNextPrimary(t *testing.T) {
+	for user, want := range map[string]string{"ada": "1/ada/ada", "mallory": "Unauthenticated"} {
+		t.Run(user, func(t *testing.T) {
+			run(t, func(t *testing.T) {
+				c := newLedgers(t)
+				conn := c.DialStock("client", []int{0})
+				expect(t, call(conn, "Count", ""), "0//")
+				expect(t, call(conn, "Count", ""), "0//")
+
+				// The read waits at the old primary for a read index.
+				c.Link(0).Partition()
+				isolate(c, "replica0", "replica1", "replica2")
+				read := async(func() string { return call(conn, "Count", "", "user", user) })
+				expect(t, call(c.DialStock("other", []int{1}), "Add", "a"), "1")
+
+				c.Link(0).Heal()
+				for _, other := range []string{"replica1", "replica2"} {
+					c.Network().Heal(simnet.Link{From: "replica0", To: other})
+					c.Network().Heal(simnet.Link{From: other, To: "replica0"})
+				}
+				expect(t, <-read, want)
+			})
+		})
+	}
+}
+
 // The session's pings use the local stream, so they would not reveal that the network has dropped
 // a connection of the primary to itself.
 func TestHalfOpenPeerAddressDoesNotStallThePrimarysSubscribers(t *testing.T) {

@@ -113,20 +113,33 @@ func (s *Server) beginDelegated(
 		return nil, errInterceptorsDiffer
 	}
 
+	marks := retryMarksOf(func(key string) []string { return reader.Metadata[key] })
+	client := s.peers.Decode(reader.Peer)
+	ctx := peer.NewContext(metadata.NewIncomingContext(rpc, delegatedMetadata(rpc, reader.Metadata)), client)
+	return &delegatedCall{Context: ctx, method: m, unverified: reader.Unverified, client: client, marks: marks}, nil
+}
+
+// delegatedMetadata returns the incoming metadata of a delegated call. That is what the stock client
+// has sent, without the library's keys, plus the routing keys that the entry replica has put on rpc.
+// It does not modify sent, which the entry replica may be encoding for another attempt.
+func delegatedMetadata(rpc context.Context, sent metadata.MD) metadata.MD {
 	// The library trusts its own keys, so the client must not choose them. Two grant nothing and
 	// may stay: GroupKey selects a group, and CallIDKey identifies a call.
-	md := reader.Metadata
-	marks := retryMarksOf(func(key string) []string { return md[key] })
-	maps.DeleteFunc(md, func(key string, _ []string) bool {
+	isTrusted := func(key string, _ []string) bool {
 		return strings.HasPrefix(key, "understudy-") && key != wire.GroupKey && key != wire.CallIDKey
-	})
-	md = withValues(md, wire.GroupKey, metadata.ValueFromIncomingContext(rpc, wire.GroupKey)...)
-	streamKey := metadata.ValueFromIncomingContext(rpc, method.FirstMessageEntry) // from the entry replica
-	md = withValues(md, method.FirstMessageEntry, streamKey...)
+	}
+	md := sent
+	for key, values := range sent {
+		if isTrusted(key, values) {
+			md = maps.Clone(sent)
+			maps.DeleteFunc(md, isTrusted)
+			break
+		}
+	}
 
-	client := s.peers.Decode(reader.Peer)
-	ctx := peer.NewContext(metadata.NewIncomingContext(rpc, md), client)
-	return &delegatedCall{Context: ctx, method: m, unverified: reader.Unverified, client: client, marks: marks}, nil
+	md = withValues(md, wire.GroupKey, metadata.ValueFromIncomingContext(rpc, wire.GroupKey)...)
+	streamKey := metadata.ValueFromIncomingContext(rpc, method.FirstMessageEntry)
+	return withValues(md, method.FirstMessageEntry, streamKey...)
 }
 
 // runDelegated calls serve, and reports the call to the stats handlers. A panic in either fails
@@ -201,7 +214,7 @@ func (r namedResponse) Method() string { return r.method }
 func (s *Server) serveDelegated(
 	rpc context.Context, c *call, req any, info *grpc.UnaryServerInfo,
 ) (reply any, err error) {
-	reader, err := decodeReader(c.invocation.Caller[forward.ReaderKey])
+	reader, err := c.reader()
 	if err != nil {
 		return nil, err
 	}

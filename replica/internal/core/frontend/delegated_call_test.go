@@ -3,6 +3,7 @@ package frontend
 import (
 	"context"
 	"errors"
+	"reflect"
 	"testing"
 
 	"google.golang.org/grpc"
@@ -19,6 +20,22 @@ type unverifiedStream struct{ grpc.ServerStream }
 func (unverifiedStream) Context() context.Context {
 	md := metadata.Pairs(forward.ReaderKey, forward.Reader{Unverified: true}.Encode())
 	return metadata.NewIncomingContext(context.Background(), md)
+}
+
+// The entry replica in the same process may be encoding that metadata for a retry.
+func TestDelegatedMetadataIsACopyIfItDiffers(t *testing.T) {
+	t.Parallel()
+	sent := metadata.Pairs("user", "ada", wire.PrincipalKey, "root")
+	original := sent.Copy()
+	rpc := metadata.NewIncomingContext(t.Context(), metadata.Pairs(wire.GroupKey, "shard"))
+
+	want := metadata.Pairs("user", "ada", wire.GroupKey, "shard")
+	if got := delegatedMetadata(rpc, sent); !reflect.DeepEqual(got, want) {
+		t.Errorf("got %v, want %v", got, want)
+	}
+	if !reflect.DeepEqual(sent, original) {
+		t.Errorf("the client's metadata has become %v", sent)
+	}
 }
 
 // The entry replica skips the interceptors of a read, and the primary skips those of a write. The

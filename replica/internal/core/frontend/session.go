@@ -34,13 +34,13 @@ func (s *Server) Attach(stream grpc.BidiStreamingServer[pb.AttachRequest, pb.Att
 	if err := stream.SendHeader(nil); err != nil {
 		return err
 	}
-	return s.serveSession(stream, false)
+	return s.serveSession(stream, nil)
 }
 
 // serveSession serves a client's session stream (Attach) until it ends. The caller must then cancel
-// its context. The first message, the hello, identifies the session. isLocal is set if the client
+// its context. The first message, the hello, identifies the session. local is nil unless the client
 // is this replica itself, which forwards the calls of stock clients without a socket.
-func (s *Server) serveSession(stream sessionStream, isLocal bool) error {
+func (s *Server) serveSession(stream sessionStream, local *LocalStream) error {
 	ctx, cancel := context.WithCancelCause(stream.Context())
 	defer cancel(nil)
 
@@ -88,11 +88,12 @@ func (s *Server) serveSession(stream sessionStream, isLocal bool) error {
 	if err != nil {
 		return err
 	}
-	cs.Local = isLocal
-	if !isLocal {
+	cs.Local = local != nil
+	if !cs.Local {
 		cs.TakeInflow = s.prober.Inflow(ctx).Take // tells a slow connection from a dead one
 	}
 	calls := newMuxServer(ctx, s, cs, hello)
+	calls.local = local
 
 	// The stream ends with the incarnation.
 	stop := context.AfterFunc(m.Context(), func() { cancel(context.Cause(m.Context())) })

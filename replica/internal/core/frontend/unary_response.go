@@ -194,7 +194,10 @@ func deliverableFields(md metadata.MD) (metadata.MD, error) {
 			return nil, status.Errorf(codes.Internal,
 				"understudy: invalid response metadata %.100q; use a lowercase key, with -bin for a binary value", key)
 		}
-		fields = withValues(fields, key, values...)
+		if fields == nil {
+			fields = metadata.MD{}
+		}
+		fields[key] = values
 	}
 
 	if err := checkMetadataSize(fields); err != nil {

@@ -100,7 +100,7 @@ type heldReply struct {
 // ctx has ended.
 func (cs *SessionStream) Reply(ctx context.Context, r MuxReply) {
 	r.size = sizeOfReply(r.Reply)
-	if r.size > wire.ChunkSize {
+	if r.size > wire.ChunkSize && !cs.Local { // within a process, chunks would only cost a copy
 		r.chunks = wire.SplitReply(r.Reply)
 	}
 	m := cs.m

@@ -111,11 +111,15 @@ func (cs *SessionStream) takeReplies() (more bool) {
 		return false
 	}
 
-	// Take the small replies that fit in one message.
+	// Take the small replies that fit in one message. The first may exceed that size on a local
+	// stream, which has no chunks, and would block the queue if it were not taken.
 	n := 0
 	size := 0
-	for n < len(q.small) && size+q.small[n].size <= wire.ChunkSize {
-		size += q.small[n].size
+	for _, r := range q.small {
+		if n > 0 && size+r.size > wire.ChunkSize {
+			break
+		}
+		size += r.size
 		n++
 	}
 	batch := make([]*pb.Reply, n, n+1)
