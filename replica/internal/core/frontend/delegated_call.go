@@ -119,9 +119,9 @@ func (s *Server) beginDelegated(
 	return &delegatedCall{Context: ctx, method: m, unverified: reader.Unverified, client: client, marks: marks}, nil
 }
 
-// delegatedMetadata returns the incoming metadata of a delegated call. That is what the stock client
-// has sent, without the library's keys, plus the routing keys that the entry replica has put on rpc.
-// It does not modify sent, which the entry replica may be encoding for another attempt.
+// delegatedMetadata returns the incoming metadata of a delegated call. That is what the stock
+// client has sent, without the library's keys, plus the routing keys that the entry replica has put
+// on rpc. It does not modify sent, which the entry replica may be encoding for another attempt.
 func delegatedMetadata(rpc context.Context, sent metadata.MD) metadata.MD {
 	// The library trusts its own keys, so the client must not choose them. Two grant nothing and
 	// may stay: GroupKey selects a group, and CallIDKey identifies a call.

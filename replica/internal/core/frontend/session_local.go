@@ -7,7 +7,6 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
-	"github.com/understudy-rpc/understudy/internal/client"
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 	"github.com/understudy-rpc/understudy/replica/internal/forward"
 )
@@ -20,7 +19,7 @@ import (
 // end may modify one that the other still uses.
 type LocalStream struct {
 	ctx       context.Context // ends with the stream
-	describe  client.Describe
+	find      forward.FindDelegated
 	requests  chan *pb.AttachRequest // closed by CloseSend
 	responses chan *pb.AttachResponse
 
@@ -30,15 +29,15 @@ type LocalStream struct {
 }
 
 // AttachLocal opens a stream that ends with ctx at the latest. s must be the result of
-// NewForwarded.
-func (s *Server) AttachLocal(ctx context.Context, describe client.Describe) *LocalStream {
+// NewForwarded. find returns the requests of the stream's calls.
+func (s *Server) AttachLocal(ctx context.Context, find forward.FindDelegated) *LocalStream {
 	// As over a socket, the calls must not inherit the values of the client's context.
 	streamCtx, cancel := context.WithCancel(metadata.NewIncomingContext(context.Background(), metadata.MD{}))
 	stop := context.AfterFunc(ctx, cancel)
 
 	l := &LocalStream{
 		ctx:       streamCtx,
-		describe:  describe,
+		find:      find,
 		requests:  make(chan *pb.AttachRequest, 1),
 		responses: make(chan *pb.AttachResponse), // unbuffered, so that the status overtakes none
 		served:    make(chan struct{}),
@@ -83,16 +82,6 @@ func (c *localReadContext) Value(key any) any {
 		return value
 	}
 	return c.rpc.Value(key)
-}
-
-// delegated returns the entry replica's own request for a call on the stream, if that has a Reader.
-// It returns nil for any other call, and for one that has ended.
-func (l *LocalStream) delegated(callID uint64) *forward.Request {
-	c, ok := l.describe(callID).(*forward.Call)
-	if !ok || c.Reader == nil {
-		return nil
-	}
-	return &c.Request
 }
 
 // Send passes a message to the replica. It returns io.EOF if the stream has ended.
