@@ -18,8 +18,8 @@ import (
 // A token can only narrow the scan, so a client cannot reach other rows by forging one. It is not
 // secret: it contains the key and the sort values of the page's last row. The call fails with
 // InvalidArgument if size is negative, or if the token is damaged or comes from another table, key,
-// order or [Equal]. The size, [After] and [Before] may differ between the pages. The empty key lists
-// one shard, so its token is also refused by another shard, and after a move of its slots.
+// order or [Equal]. The size, [After] and [Before] may differ between the pages. The empty key
+// lists one shard, so its token is also refused by another shard, and after a move of its slots.
 func (t *Table[V]) Page(
 	ctx context.Context, key Path, size int32, token string, opts ...ScanOption,
 ) (rows []V, next string) {
