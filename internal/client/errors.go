@@ -192,6 +192,8 @@ func errRequestChanged(method string, isNested bool) error {
 		"group the same principal, as server.NewCallee does, and keep the call deterministic", method)
 }
 
+// errNoHeader returns the error for a reply that lacks the library's header, as that of a plain
+// gRPC service does.
 func errNoHeader(method string, headerErr error) error {
 	return errorf(ProtocolViolation,
 		"understudy: received a reply to %s without a valid header (%v); if its service is not replicated, "+

@@ -194,8 +194,9 @@ func (d *delegatedCall) Value(key any) any {
 		return d.Context.Value(key)
 	}
 
-	// The wrapper makes grpc.SetSendCompressor fail. It would otherwise act on the connection
-	// between the replicas, and not on the client's.
+	// gRPC looks up the call's stream with this key, as in grpc.SetHeader. The wrapper makes
+	// grpc.SetSendCompressor fail, which would otherwise act on the connection between the
+	// replicas, and not on the client's. A unary call collects its metadata in d.response.
 	if d.method.IsStreaming() {
 		return struct{ grpc.ServerTransportStream }{grpc.ServerTransportStreamFromContext(d.Context)}
 	}
@@ -210,7 +211,8 @@ type namedResponse struct {
 
 func (r namedResponse) Method() string { return r.method }
 
-// serveDelegated serves an admitted attempt of a delegated unary call.
+// serveDelegated serves an admitted attempt of a delegated unary call. It runs the handler with the
+// stock client's context, and sends the handler's header and trailer to the entry replica.
 func (s *Server) serveDelegated(
 	rpc context.Context, c *call, req any, info *grpc.UnaryServerInfo,
 ) (reply any, err error) {
