@@ -137,7 +137,9 @@ func (to *callee) Connect(ctx context.Context) (sharded bool, err error) {
 	return to.c.isSharded(), err
 }
 
-// RouteOneWay implements turn.Callee.
+// RouteOneWay implements turn.Callee. It returns the route on which the outbox finds the group for
+// a stored one-way call. The calls of one slot keep their order (needsLane), so the route must use
+// the key that the callee declares.
 func (to *callee) RouteOneWay(call *pb.OneWayCall) turn.Route {
 	r := &outboxRoute{c: to.c.serviceConn, keylessGroup: cmp.Or(call.GetGroup(), to.c.home.name),
 		destination: newDestination(call.GetMethod(), nil)}

@@ -56,6 +56,7 @@ type recordWatch struct {
 	failures      map[string]error // of each seed, until the first record arrives
 }
 
+// newRecordWatch returns a watch that asks the seeds for the group's record, and sends it to out.
 func newRecordWatch(s *seedStore, out chan<- election.State) *recordWatch {
 	return &recordWatch{
 		seedStore: s,

@@ -36,6 +36,8 @@ func statusMisused(err error) error {
 	return status.Error(codes.FailedPrecondition, err.Error())
 }
 
+// statusRejected returns the status for the calls of a client whose session every replica rejects
+// for the given reason.
 func statusRejected(reason error) error {
 	if e := new(client.Error); errors.As(reason, &e) {
 		reason = status.Error(codeOf[e.Kind], e.Error())
@@ -108,6 +110,8 @@ func statusTokenInOutbox(method string) error {
 			"send the token with the dial option grpc.WithPerRPCCredentials instead", method)
 }
 
+// statusForwardedMetadata returns the status for a one-way call to which a handler has attached a
+// copy of all its incoming metadata.
 func statusForwardedMetadata(method string) error {
 	return status.Errorf(codes.FailedPrecondition,
 		"understudy: call %s: the outbox would store all the incoming metadata that the handler has copied to this "+

@@ -34,7 +34,8 @@ func (c *serviceConn) retryOnChange(ctx context.Context, r *request, multiplex b
 		r.MayWait = time.Now().Before(deadline)
 		err = c.repeat(ctx, r, multiplex)
 
-		// The reply to the last attempt was lost, and the log lacks the handler's error.
+		// The reply to the last attempt was lost, and the log has only a placeholder for the
+		// handler's error. The attempt has had no effect, so repeat it to get the real error.
 		for !r.MayWait && errors.Is(err, wire.ErrWaitNotLogged) {
 			r.prepareRepeat(err)
 			err = c.repeat(ctx, r, multiplex)
@@ -43,7 +44,8 @@ func (c *serviceConn) retryOnChange(ctx context.Context, r *request, multiplex b
 	return err
 }
 
-// prepareRepeat ends an attempt that has had no effect, and has failed with err.
+// prepareRepeat resets r for another attempt, after one has asked the call to wait for a change.
+// That attempt has had no effect, and err is its result for the stats handlers.
 func (r *request) prepareRepeat(err error) {
 	r.stats.end(r.muxReply, nil, err)
 	r.muxReply = nil

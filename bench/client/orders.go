@@ -30,8 +30,9 @@ type ordersClient struct {
 	checksum  atomic.Int64
 }
 
-// ordersClientMain is Main for the systems with the Shop service. Of a YCSBLoad, it uses the
-// records to fill, the limit of a window, and Reads, which is 0 or 1.
+// ordersClientMain runs the client process of the benchmark orders, which takes commands from in.
+// It reuses the type YCSBLoad: Records is the number of rows to create, Limit the number of calls
+// to make, and Reads is 1 for reads and 0 for writes.
 func ordersClientMain(s system.System, cfg clientConfig, in io.Reader, out io.Writer) error {
 	m := meter.New(cfg.delay)
 	conn, err := s.Dial(cfg.target, m)
@@ -81,7 +82,9 @@ func (c *ordersClient) callEach(
 	return all.Wait()
 }
 
-// fill creates the rows and subscribes, and returns the number of writing calls.
+// fill creates about the given number of rows, and returns the number of writing calls. It then
+// subscribes to the events of the orders, except with PostgreSQL, whose statistics it refreshes
+// instead.
 func (c *ordersClient) fill(ctx context.Context, rows int, isPostgres bool) (calls int, err error) {
 	calls = rows / shop.RowsPerCustomer / customersPerLoad
 	c.customers = uint64(calls * customersPerLoad)
@@ -135,6 +138,8 @@ func (c *ordersClient) readAccounts(ctx context.Context, callers int, n uint64) 
 	})
 }
 
+// receive reads the events first to last, and fails if one is missing or out of order. It does
+// nothing without a subscription.
 func (c *ordersClient) receive(first, last uint64) error {
 	for want := first; want <= last && c.events != nil; want++ {
 		e, err := c.events.Recv()

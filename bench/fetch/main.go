@@ -57,11 +57,13 @@ type service struct {
 	usesFetch bool
 }
 
+// quote stands for a call to another system, which takes quoteTime.
 func quote(context.Context) (int64, error) {
 	time.Sleep(quoteTime)
 	return 1, nil
 }
 
+// price calls quote, within understudy.Fetch if s uses that.
 func (s service) price(ctx context.Context) (int64, error) {
 	if s.usesFetch {
 		return understudy.Fetch(ctx, quote)
@@ -69,6 +71,8 @@ func (s service) price(ctx context.Context) (int64, error) {
 	return quote(ctx)
 }
 
+// Add implements counter.CounterServer. It adds the request's delta, times a quoted price, to a
+// total.
 func (s service) Add(ctx context.Context, req *counter.AddRequest) (*counter.AddReply, error) {
 	price, err := s.price(ctx)
 	if err != nil {

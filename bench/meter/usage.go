@@ -53,6 +53,8 @@ func (m *Meter) Include(pid int) {
 	m.children = append(m.children, pid)
 }
 
+// addChildren adds the CPU time of the processes that were passed to Include, and of their
+// children.
 func (m *Meter) addChildren(u *Usage) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()

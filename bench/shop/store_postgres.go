@@ -147,6 +147,7 @@ func (s *postgresStore) customer(uint64) *Customer            { return s.custome
 func (s *postgresStore) item(uint64) *Item                    { return s.itemRow }
 func (s *postgresStore) newestOrders(uint64) iter.Seq[*Order] { return slices.Values(s.orderRows) }
 
+// terms returns one of the three rows that Place has read in advance.
 func (s *postgresStore) terms(id uint64) *Terms {
 	return s.termRows[slices.IndexFunc(s.termRows[:], func(t *Terms) bool { return t.GetId() == id })]
 }
@@ -160,6 +161,7 @@ func (s *postgresStore) putTerms(t *Terms) {
 	s.queue(t, "insert into terms values ($1, $2, $3)", t.Id, t.Permille)
 }
 
+// putCustomer queues an update if c is the row that Place has read, and otherwise an insert.
 func (s *postgresStore) putCustomer(c *Customer) {
 	if c == s.customerRow {
 		s.queue(c, "update customers set balance = $2, body = $3 where id = $1", c.Id, c.Balance)
@@ -169,6 +171,7 @@ func (s *postgresStore) putCustomer(c *Customer) {
 		c.Id, c.Region, c.Plan, c.Balance, c.Orders, c.Email)
 }
 
+// putItem queues an update if i is the row that Place has read, and otherwise an insert.
 func (s *postgresStore) putItem(i *Item) {
 	if i == s.itemRow {
 		s.queue(i, "update items set stock = $2, body = $3 where id = $1", i.Id, i.Stock)

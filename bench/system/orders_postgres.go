@@ -72,6 +72,7 @@ func (s *postgresServer) startDatabases(ctx context.Context, dir string, m *mete
 	return pgxpool.New(ctx, primary.URL()+"?sslmode=require&pool_max_conns=64")
 }
 
+// serve serves until ctx ends, and then stops the databases.
 func (s *postgresServer) serve(ctx context.Context, lis net.Listener) error {
 	for _, d := range s.databases {
 		defer d.Close()

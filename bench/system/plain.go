@@ -52,6 +52,7 @@ func (p plain) status() control.GroupStatus { return control.GroupStatus{IsLeade
 
 func dialPlain(cfg Target, m *meter.Meter) (*grpc.ClientConn, error) { return dialServer(cfg, m) }
 
+// dialWindows is like dialServer, with flow control windows of a fixed size.
 func dialWindows(cfg Target, m *meter.Meter) (*grpc.ClientConn, error) {
 	return dialServer(cfg, m, staticDialWindows...)
 }

@@ -38,8 +38,9 @@ func MayHaveRunOf(caller map[string][]string) MayHaveRun {
 	return FirstRun
 }
 
-// WithOtherMarks returns the forms in which a request with a mark of MayHaveRun may have been sent
-// before. It returns nil for any other request.
+// WithOtherMarks takes an encoded request whose metadata has a MayHaveRun mark, and returns it with
+// each possible mark, and with none. A callee may have executed it in any of those forms before the
+// caller's loss of data. The result is nil if the request has no mark.
 func WithOtherMarks(request []byte) (forms [][]byte) {
 	caller, message, err := SplitMetadata(request)
 	if err != nil || MayHaveRunOf(caller) == FirstRun {
