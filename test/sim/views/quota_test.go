@@ -168,3 +168,22 @@ func testUpdatesAtTheQuota(t *testing.T, view understudy.Declaration, method str
 	must(t, g.Deploy(editorRelease(view)))
 	must(t, g.Compare())
 }
+
+// A release turns ordinary handlers on and adds a view. Its replicas still execute the requests
+// that a deterministic primary has logged, and must measure those as that primary did.
+func TestOrdinaryReleaseMeasuresALoggedRequestLikeItsPrimary(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const quota = 16 << 10
+		g := editorRelease().Start(t, 3, understudytest.ReplicaOptions(replica.WithStateQuota(quota)))
+		next := editorRelease(growingViews["row joins"])
+		next.Options = []replica.Option{replica.WithOrdinaryHandlers()}
+		must(t, g.Deploy(next, (g.Primary()+1)%3))
+
+		c := client{t, g.Dial("client")}
+		for id := 0; g.Replica(g.Primary()).Status().State.Bytes < quota; id++ {
+			must(t, c.edit("Edit", id, small))
+		}
+		must(t, c.edit("Edit", 0, large))
+		must(t, g.Compare())
+	})
+}

@@ -78,8 +78,9 @@ func (t *Turn) needsSpace(tx *tables.Tx, allowance int, late bool) (r quota.Requ
 
 // indexLayouts returns the indexes with which the turn's writes are measured. If all replicas run
 // the handler, those must be the record's, although it omits views before format.CarryProtocol.
+// That includes a method that is ordinary only in this release, if the log has its request.
 func (t *Turn) indexLayouts() []*pb.IndexLayout {
-	if t.method.Ordinary || t.method.PrimaryOnly {
+	if t.HasRun() || t.method.PrimaryOnly {
 		return t.m.app.Release().GetIndexLayouts()
 	}
 	return t.growth.indexes
