@@ -163,7 +163,8 @@ func WithUnreplicated(services ...string) Option {
 // second over all clients, in a burst of more than 32, or when 16 calls wait to be ordered. The
 // client then multiplexes its calls on one stream to the primary, which relays them to the backups
 // in batches. The guarantees are the same either way. Fanning out saves the primary's outgoing
-// bandwidth, but about doubles the CPU per call under load.
+// bandwidth, but about doubles the CPU per call under load. If all of a service's writes are
+// ordinary, its backups need no requests, so by default even a quiet client does not fan them out.
 func WithFanOut() Option { return func(c *config) { c.fanOut = true } }
 
 // WithHandlerCallsOnly fails calls with FailedPrecondition unless their context derives from a
