@@ -86,12 +86,20 @@ var errWrappedStream = status.Error(codes.FailedPrecondition, "understudy: an ea
 // application's messages too. Otherwise their checks would pass silently.
 func (s *Server) decodeBefore(chain grpc.StreamServerInterceptor) grpc.StreamServerInterceptor {
 	return func(srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
+		// There is nothing to decode for an unreplicated method. A stream that an entry replica has
+		// forwarded (delegated) was decoded at the peer port.
 		m := s.app.Method(info.FullMethod)
 		if m == nil || isDelegated(ss.Context()) {
 			return chain(srv, ss, info, handler)
 		}
+
+		// Registrar declares every stream bidirectional. Show the interceptors the real kind.
 		info.IsClientStream = m.ClientStreams
 		info.IsServerStream = m.ServerStreams
+
+		// A stock client sends the application's messages as they are. Its interceptors run either
+		// at the primary (forwardsUnverified) or here, where guardStockStream keeps them from
+		// masking an error with which the library asks for a retry.
 		if s.isStock(ss.Context()) {
 			if s.forwardsUnverified(ss.Context(), m) {
 				return s.forwardUnverifiedStream(srv, ss, m, info, chain)

@@ -314,6 +314,9 @@ func (c *serverStream) deliver(ctx context.Context, r *member.Request, in *strea
 	if err != nil {
 		return err
 	}
+
+	// While inTurn is set, the handler's outputs do not wake the goroutine that sends them, because
+	// recvLoop flushes them itself afterwards.
 	c.inTurn.Store(true)
 	defer c.inTurn.Store(false)
 	defer r.EndTurn(t) // even if the handler exits the goroutine

@@ -196,6 +196,8 @@ func (m *State) Verify(r verify.Result) {
 // serving primary can verify this replica either, acceptSkip records the doubt, so that the next
 // primary holds back the work that may have run. It acquires mu.
 func (m *State) acceptSkip(k orderstate.OrderNum) {
+	// The handler's end is unknown if no checksum was recorded, or if the checksum covers only a
+	// step after which the handler was waiting (parked), as for a side effect.
 	want := m.Executor.Checksums.Get(k)
 	mayHaveCompleted := want == verify.NoChecksum || verify.IsParked(want)
 

@@ -106,12 +106,18 @@ func (cs *SessionStream) Reply(ctx context.Context, r MuxReply) {
 	m := cs.m
 	m.mu.Lock()
 	defer m.mu.Unlock()
+
+	// The reply to a read may have to wait for proof that no other primary has taken over. Begin
+	// that now, after the handler has run.
 	if r.Reply.OrderNum > 0 { // otherwise no handler has read the state
 		r.waits = r.Request.beginReadWaits()
 	}
 	if cs.tryReply(ctx, r) {
 		return
 	}
+
+	// The reply is not safe to send yet, so hold it. Ask the backups to acknowledge at once only if
+	// some held reply waits for them, and not merely for the lease, for example.
 	m.held.list = append(m.held.list, heldReply{r, ctx, cs})
 	m.held.needAcks = m.held.needAcks || !r.output().isReplicated()
 

@@ -36,11 +36,16 @@ func (m *State) Bootstrap(group election.Group, secret []byte, e orderstate.Epoc
 	if err != nil {
 		return nil, err
 	}
+
+	// With a journal, only entries on disk may become stable. The first SetDurable turns that rule
+	// on, starting after the initial state.
 	if m.Journal.Enabled() {
 		primary.SetDurable(0, origin.Executed)
 	}
 	m.Executor.Bootstrap(secret)
 
+	// m.view is this replica's copy of the group's record in the election store. Fill it with what
+	// the creation has written, without waiting for the store's watch.
 	created := election.State{
 		Group: group, Primary: m.Self, InSync: []election.Member{m.Self}, Replicas: m.view.Replicas,
 		Epoch: uint64(e), InSyncRevision: int64(e),
@@ -54,6 +59,9 @@ func (m *State) Bootstrap(group election.Group, secret []byte, e orderstate.Epoc
 	m.secret = secret
 	m.seal = wire.NewSeal(secret)
 	m.electedAt = int64(e)
+
+	// agreedUpTo is the last entry at which the state is known not to have diverged. StartServing
+	// lowers it if an operator has accepted a doubtful replay.
 	pr := newPrimary(m, primary, nil, membership.Peers{})
 	pr.agreedUpTo = origin.Executed // unless the replay of a restore has left evidence
 	return pr, nil
@@ -88,6 +96,9 @@ func (pr *Primary) StartServing(ctx context.Context) (first orderstate.OrderNum,
 
 	// The operator has accepted a state that may have diverged. Find the last entry at which it has
 	// not, because the events and the tasks of the later ones are in doubt.
+	//
+	// The second argument says whether this replica is passive, and so has verified its entries
+	// with the logged checksums instead of a primary's digests.
 	if err == nil && evidence.IsAccepted() {
 		pr.agreedUpTo = evidence.AgreedUpTo(pr.agreedUpTo, pr.m.Standby != SemiActive)
 	}

@@ -69,7 +69,8 @@ func newCommand(req *pb.DeadLettersRequest, rows *tables.DB) (*command, error) {
 			"name one, or a table such as %s", name, tables.Outbox)
 	}
 
-	// This would drop all the work that the service has accepted, also the healthy part.
+	// Refuse to discard pending tasks without a name or a key. That would drop all the work that
+	// the service has accepted, also the healthy part.
 	selectsAll := req.GetTable() == "" && c.key == ""
 	if c.verb == discard && c.isForPending && selectsAll {
 		return nil, status.Error(codes.InvalidArgument, "understudy: to discard pending tasks, name a task or a key")
