@@ -137,7 +137,9 @@ func (t *Turn) startEffects(l *leader) {
 		}
 
 		// Tell the effect whether it may have been performed already: by the primary of an earlier
-		// epoch, or in entries that a forced recovery or a restore has lost (MayHaveRun).
+		// epoch, or in entries that a forced recovery or a restore has lost (MayHaveRun). first is
+		// set until the turn has received a result, and exempts the effect from the quota for
+		// results.
 		a := attempt{t: t, p: p, leader: l, first: t.effects.resultBytes == 0, execution: t.currentExecution()}
 		a.mayHaveRun = t.mayHaveRunAtPrimary()
 		a.info.MayHaveRun = a.mayHaveRun.IncludesCalls()

@@ -83,7 +83,8 @@ func (m *Machine) BootstrapRows(loss Loss) {
 }
 
 // MarkUnfinished marks the open calls and streams of a lost group, before a restore completes them.
-// BootstrapLoss clears the mark.
+// They are those that began up to the last executed entry; see wasUnfinished. BootstrapLoss clears
+// that mark in the new group. isRestore tells the handlers that BootstrapRows will follow them.
 func (m *Machine) MarkUnfinished() {
 	m.discarded.isRestore.Store(true)
 	m.discarded.record.Store(numbering.Merge(m.Discarded(), &pb.Discarded{UnfinishedUpTo: uint64(m.Executed())}))
@@ -120,7 +121,9 @@ func (m *Machine) MarkPendingWork(ctx context.Context, loss Loss) error {
 		update.Retired = m.caller.ActiveSessions()
 	}
 
-	// Close the tickets first, because markCall holds back only calls without a ticket.
+	// Closing a ticket takes it from its call. That is necessary for those of the doubtful entries
+	// (loss.Entries), because the lost primary may have sent the same call under another. Log that
+	// first, because markCall holds back only calls without a ticket.
 	update.Closed = m.ticketsToClose(loss.Entries)
 	if err := flush(); err != nil {
 		return err
@@ -207,6 +210,10 @@ func (m *Machine) markCall(row tables.Row, loss Loss) []byte {
 		row.Value = nested.WithMayHaveRun(row.Value, mark)
 	}
 
+	// Treat the call like one to another service. That includes a replacement, whose leftover rows,
+	// unlike a restored state, need not have the sender and the receiver as of the same moment.
+	// After a restore, the dead letter keeps its mark, so that the operator can release it by
+	// adopting shards that were restored to the same moment.
 	if mayKeepEffect || loss.IsReplacement {
 		return m.caller.MarkMayHaveRun(row, loss.IsRestore)
 	}
@@ -318,6 +325,8 @@ func (t *Turn) mayHaveRunAtPrimary() wire.MayHaveRun {
 	case t.m.wasUnfinished(began):
 		return wire.AllCallsMayHaveRun
 	}
+
+	// The handler has begun after any loss, so it has only the mark of its timer or its request.
 	return cmp.Or(tables.MayHaveRun(t.timer), wire.MayHaveRunOf(t.caller))
 }
 
@@ -335,8 +344,9 @@ func (m *Machine) holdBack(mark wire.MayHaveRun, value []byte) []byte {
 			return value
 		}
 
-		// The loss has erased the call's effect, so the operator will retry it. Its handler may
-		// still have started tasks.
+		// The call becomes a dead letter below. If an operator retries it, that releases the calls
+		// of its handler, but not its tasks, which may have run under other keys. So leave that
+		// mark.
 		if m.Protocol() >= format.PendingWorkProtocol {
 			value = nested.WithMayHaveRun(value, wire.TasksMayHaveRun)
 		}

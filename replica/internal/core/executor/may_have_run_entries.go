@@ -60,7 +60,8 @@ func UnstableAfter(h *orderstate.History, stable orderstate.OrderNum) MayHaveRun
 // primary may have sent the same payment with ticket 8, so the callee would not recognize it under
 // ticket 7, and would execute it again.
 //
-// A call to the group itself is exempt, because that callee has lost the same entries.
+// A call to the own service is exempt, because its callee is this group, and has lost the same
+// entries. That does not hold for a shard, whose call may have gone to another shard.
 func (m *Machine) ticketsToClose(e MayHaveRunEntries) (calls []*pb.CallID) {
 	isShard := m.app.owned() != nil
 	for _, call := range e.tickets {

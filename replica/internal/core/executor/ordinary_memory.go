@@ -17,7 +17,8 @@ func (r *ordinaryRun) awaitOutcomes(ctx context.Context) error {
 	t := r.t
 	for t.m.hasTooManyOutcomes() {
 		// The waiting outcomes pass the semaphore one at a time, so it also serves to queue behind
-		// them. stop and start free and regain the processor.
+		// them. stop and start free and regain the processor. start gets false, so that the call
+		// does not wait a second time for the credit that limits new entries.
 		t.stop()
 		semaphore := t.m.leading.Load().largeResult
 		err := t.wait(ctx, func(ctx context.Context) error {

@@ -29,8 +29,9 @@ func (m *Method) Redact(response []byte) []byte {
 // RedactReply returns the reply for the caller: r itself, or a copy whose response and error
 // details lack their reserved fields.
 //
-// If the error reports an oversized reply, the copy also says that the writes were discarded. The
-// logged text cannot say so, because it must match what earlier releases have logged.
+// If the error reports an oversized reply, and a failure of the method rolls back its writes
+// (rollsBack), the copy also says that the writes were discarded. The logged text cannot say so,
+// because it must match what earlier releases have logged.
 func (m *Method) RedactReply(r *replies.Reply) *replies.Reply {
 	payload := m.Redact(r.Payload)
 	status := redactDetails(r.Status)

@@ -128,6 +128,7 @@ func (m *Machine) loggedTimer(w *pb.Wake) *Method {
 	}
 
 	// A stand-in suffices if the entry has the handler's outcome, or only postpones the timer.
+	// Either changes the timer's row, so this release must also carry the timer's table.
 	needsHandler := w.GetOutcome() == nil && w.GetExtendToUs() == 0
 	if needsHandler || !m.rows.IsCarried(tables.TimerTable(name)) {
 		return nil

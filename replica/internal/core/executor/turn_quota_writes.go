@@ -15,6 +15,13 @@ import (
 
 // This file applies the state quota to the buffered writes of unary, primary-only and streaming
 // handlers. A handler's writes are admitted before its first side effect, and when it commits.
+//
+// A view is a computed index: a function of the user's derives its entries from the rows. Releases
+// may differ in that function, so replicas agree only on an upper bound of what it adds
+// (MaxComputedGrowth), and not on the exact bytes (ComputedGrowth).
+//
+// The allowance is the growth that a turn's entry permits without asking the primary. The reserve
+// is space above the quota, and a call's quota.Class sets how much of it the call may use.
 
 // A quotaError refuses a call that has had no side effect. Every replica must produce the same
 // reply, so it mentions neither sizes nor what this release declares.
@@ -76,9 +83,13 @@ func (t *Turn) needsSpace(tx *tables.Tx, allowance int, late bool) (r quota.Requ
 	return r, true
 }
 
-// indexLayouts returns the indexes with which the turn's writes are measured. If all replicas run
-// the handler, those must be the record's, although it omits views before format.CarryProtocol.
-// That includes a method that is ordinary only in this release, if the log has its request.
+// indexLayouts returns the indexes with which the turn's writes are measured.
+//
+// If only this replica runs the handler (HasRun or PrimaryOnly), it can use those that its release
+// declares. If all replicas run it, they must measure alike, and so use those of the group's schema
+// record (t.growth.indexes), although that omits views before format.CarryProtocol. The test is
+// HasRun and not Method.Ordinary, because a method that is ordinary in this release still runs on
+// every replica if another release has logged its request.
 func (t *Turn) indexLayouts() []*pb.IndexLayout {
 	if t.HasRun() || t.method.PrimaryOnly {
 		return t.m.app.Release().GetIndexLayouts()
@@ -279,7 +290,8 @@ func (st *Stream) admitWrites() {
 	tx := st.turn.Tx
 
 	// A stream cannot wait for more than the allowance of the turn's entry, so all commits of the
-	// turn (growth.streamed) must fit. Try a cheap upper bound first.
+	// turn (growth.streamed) must fit. Count a cheap upper bound in place of the exact growth, but
+	// only in the first part of the allowance, so that the overestimate cannot use all of it.
 	bound := tx.MaxGrowth(t.growth.indexes)
 	if bound == 0 || t.growth.streamed+bound <= f.Allowance()/format.UnmeasuredDivisor {
 		t.growth.streamed += bound // far from the limit, the exact growth is not worth measuring

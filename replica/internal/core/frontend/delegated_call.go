@@ -221,7 +221,9 @@ func (s *Server) serveDelegated(
 		return nil, err
 	}
 
-	// An entry replica that takes a write for a read would repeat it freely.
+	// During an upgrade, the replicas may disagree on whether the method is read-only. An entry
+	// replica that takes a write for a read would repeat it freely. So serve only a call that was
+	// sent as a read, without a sequence number (isReadOnly), or that both take for a write.
 	bothTakeItForWrite := reader.IsWrite && !c.invocation.Method.ReadOnly
 	if !c.isReadOnly() && !bothTakeItForWrite {
 		return nil, errNotReadOnly

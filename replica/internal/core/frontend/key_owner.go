@@ -66,6 +66,8 @@ func (c *Config) checkKeyOwner(ctx context.Context, caller metadata.MD) error {
 		return nil
 	}
 
+	// The key's scope is the caller's principal, so the author must have said how users get one,
+	// and this caller must have it. In development, callers usually have no certificates.
 	isNamed := wire.Principal(caller) != ""
 	switch {
 	case c.Callers == UnstatedCallers:
@@ -89,6 +91,9 @@ func (c *Config) checkKeyOwner(ctx context.Context, caller metadata.MD) error {
 // checkCallersOfMetadata is checkKeyOwner for the handlers that are not ordinary. Those can tell
 // users apart only by the listed metadata, for example x-api-key. Their calls are ordered before
 // anyone knows whether they are retries, so the whole service is refused instead of a single call.
+//
+// A service without a Principal function refuses all idempotency keys. Reads and streams store no
+// reply under one.
 func (s *Server) checkCallersOfMetadata() error {
 	acceptsKeysOfUnknownUsers := s.config.Principal != nil && s.config.Callers == UnstatedCallers
 	if !s.config.ListsMetadata || !acceptsKeysOfUnknownUsers {

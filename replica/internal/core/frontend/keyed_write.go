@@ -44,13 +44,17 @@ func (w *keyedWrite) end(ctx context.Context, err error) {
 	defer w.mu.Unlock()
 	w.isStored = w.isStored || err == nil
 
-	// The end of the context stops only the wait for the primary.
+	// The end of the context stops only the wait for the primary, which may still commit the write.
+	// Such an attempt therefore stays unsettled.
 	if err == nil || ctx.Err() == nil {
 		w.unsettled--
 	}
 }
 
 // conclude returns what the client gets, after the interceptors have returned reply and err.
+//
+// A refusal (isRefusal) is an error that tells the client that the write has had no effect. If the
+// write has committed, or still may, conclude replaces it with Unknown.
 func (w *keyedWrite) conclude(reply any, err error) (any, error) {
 	w.mu.Lock()
 	w.isConcluded = true

@@ -43,15 +43,23 @@ func rejectionIn(err error) error {
 	return nil
 }
 
-// rejectionOf returns the rejection that reply has in place of a handler's result, such as a
-// redirection to another shard (Moved). It returns nil if there is none.
+// rejectionOf returns the rejection that reply has in place of a handler's result, or nil.
+//
+// rejectionIn recognizes most rejections by their Go type, which a reply loses, because it stores
+// only a status. So rejectionOf uses what else the reply has kept.
 func rejectionOf(reply *replies.Reply) error {
 	switch {
 	case reply.Moved:
+		// A redirection to another shard. Only this flag tells it from the error of a handler that
+		// has wrapped one, and so has been executed.
 		return reply.Err()
 	case reply.Cause != nil:
+		// The original Go error, which still has its type. A reply from the log has none.
 		return rejectionIn(reply.Cause)
 	}
+
+	// A bare status can match only ErrOverShare, because errors.Is compares statuses by value. That
+	// is the reply of a stream that a log entry has aborted to free its memory.
 	return rejectionIn(reply.Err())
 }
 

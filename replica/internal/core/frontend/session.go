@@ -82,7 +82,7 @@ func (s *Server) serveSession(stream sessionStream, local *LocalStream) error {
 		return errWrongListener
 	}
 
-	// From here on, the member charges the stream.
+	// From here on, cs accounts for the stream's memory, so do not count it twice.
 	arrival.Free()
 	cs, err := m.NewSessionStream(hello, admission.HostOf(connectionOf(ctx)), rpcSize(ctx)+proto.Size(hello), cancel)
 	if err != nil {

@@ -16,7 +16,8 @@ func (s *Server) CheckSessionAuth() error {
 	}
 
 	// A chain is nil if the server lacks even the library's interceptor, which fails every call, or
-	// if the prober has logged a warning.
+	// if Check could not read it from the gRPC server, and has logged a warning. Neither shows that
+	// the user has interceptors.
 	hasUnary := s.unaryChain != nil && !s.onlyInterceptor.Load()
 	hasStream := s.streamChain != nil && !s.onlyStreamInterceptor.Load()
 	if hasUnary || hasStream {
