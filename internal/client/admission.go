@@ -158,13 +158,16 @@ func (s *session) newCall(ctx context.Context, r *Request, readOnly bool) *call 
 		s.client.reserved.enter(s, r.SeqNum)
 	}
 
-	// Reflected is the lowest level, and need not be requested. Record any higher one even if it
-	// equals the group's, because a handover may lower the group's level during the call.
+	// r.Level is the durability that the caller requires before it accepts a reply. Every group
+	// provides Reflected, the lowest level, so that need not be requested. Record any higher one
+	// even if it equals the group's, because a handover may lower the group's level during the
+	// call.
 	if r.Level > pb.Level_LEVEL_REFLECTED {
 		c.level = r.Level
 	}
 
-	// A unary read may never leave the process, so call.prepare decides for each of its attempts.
+	// A unary read that goes to the replica in this process needs no embedded metadata. Only
+	// call.prepare knows where an attempt goes, so it embeds the metadata of such reads.
 	if isUnaryRead := readOnly && c.stream == nil; !isUnaryRead {
 		c.embedMetadata()
 	}

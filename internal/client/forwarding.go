@@ -121,7 +121,9 @@ func originOf(ctx context.Context) Origin {
 	return Origin{}
 }
 
-// forwardedPrefix is the Prefix of forwarding sessions.
+// forwardedPrefix is the Prefix of forwarding sessions. It ignores the keys and the principal,
+// which select from this process's outgoing metadata: the primary needs the description of the
+// stock client instead.
 func forwardedPrefix(ctx context.Context, _ []string, _ string) []byte {
 	if d := originOf(ctx).Description; d != nil {
 		return d.Prefix()

@@ -41,6 +41,9 @@ const (
 // The key of a topic's event has the same parts as that of a row below the topic's key, so only the
 // table tells them apart; see AsEvent.
 func Split(key string) []Part {
+	// An event's key is its topic's key, a special separator and its number. With a slash in place
+	// of the separator, it splits like any key. If it still does not, return the original as a
+	// Path.
 	if topicKey, number, ok := cutEvent(key, tables.EventSeparator); ok {
 		if parts := splitExactly(topicKey + "/" + number); parts[0].Kind != Path {
 			return parts
@@ -200,6 +203,8 @@ func Parse(text string) string {
 		return key
 	}
 
+	// Text is from Show if it starts with a quoted name, or has Show's separator. But Show never
+	// starts with #", so that is a stored path, whose quoted name may contain the separator.
 	_, _, _, isQuoted := cutQuoted(text, nameSeparator)
 	hasSeparator := strings.Contains(text, nameSeparator) && !strings.HasPrefix(text, `#"`)
 	if isQuoted || hasSeparator {

@@ -43,9 +43,12 @@ func NewQuery(text string) *Query {
 		return q
 	}
 
-	// A person who asks for the rows below a key often ends it with a slash.
+	// The text may also be one literal name or a stored path, or have stray spaces around it. A
+	// person who asks for the rows below a key often ends it with a slash.
 	asParent := strings.TrimSpace(strings.TrimSuffix(trimmed, "/"))
 	q.whole = append(q.whole, tables.Key(text), parsePath(text), Parse(trimmed), Parse(asParent))
+
+	// Show prints an event of a topic like a row, so the result of Parse may stand for either.
 	if _, event, ok := AsEvent(q.whole[0]); ok {
 		q.whole = append(q.whole, event)
 	}

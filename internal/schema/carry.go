@@ -52,7 +52,7 @@ func hasRun(record, release *pb.Schema) bool {
 func Fingerprint(s *pb.Schema) uint64 {
 	var names []string
 	for _, t := range s.GetTables() {
-		if !t.GetCarried() {
+		if !t.GetCarried() { // a record lists carried tables, but its release does not declare them
 			names = append(names, "table "+t.GetName())
 		}
 	}
@@ -75,6 +75,8 @@ func Fingerprint(s *pb.Schema) uint64 {
 // from those of the release that it replaces, the result lists that one as an earlier release, so
 // that the group can be rolled back to it. Otherwise it is release itself.
 func Remember(record, release *pb.Schema) *pb.Schema {
+	// Compare with the merged record, and not with release, whose fingerprint also covers the
+	// migrations that have not started.
 	replaced := Fingerprint(record)
 	if replaced == Fingerprint(Merge(record, release)) {
 		return release
@@ -96,12 +98,16 @@ func Carry(record, release *pb.Schema) *pb.Schema {
 	lacked := slices.DeleteFunc(slices.Clone(record.GetTables()), func(t *pb.TableSchema) bool {
 		return HasTable(release, t.GetName())
 	})
+
+	// Without rows, the tables can simply be dropped. If release may not carry them, Check refuses
+	// it.
 	if !slices.ContainsFunc(lacked, (*pb.TableSchema).GetHasRows) || !MayCarry(record, release) {
 		return release
 	}
 
 	// The protobuf descriptors (Files) of release replace those of the record, and may lack the row
-	// types of these tables. So each carried table gets a copy of its own.
+	// types of these tables. So each carried table gets a copy of its own. A table that is already
+	// carried has one.
 	types := rowTypes(record)
 	for i, t := range lacked {
 		lacked[i] = copyTable(t)
@@ -135,6 +141,8 @@ func CarriedTables(record, release *pb.Schema) (names []string) {
 // have, and the releases that source has run, so that a shard that was added after an upgrade can
 // be rolled back with the others.
 func AddSource(record, source *pb.Schema) *pb.Schema {
+	// Merge keeps the declarations of its second argument, here the target's, and adds the stored
+	// fields and the earlier releases of the first.
 	own := Fingerprint(record)
 	next := Merge(source, record)
 
@@ -145,7 +153,7 @@ func AddSource(record, source *pb.Schema) *pb.Schema {
 }
 
 // BeforeCarryProtocol returns a copy of release without what a group cannot store before
-// format.CarryProtocol: the types of its requests, and the layouts of its views.
+// format.CarryProtocol: the types of its requests, and the layouts of its computed indexes.
 func BeforeCarryProtocol(release *pb.Schema) *pb.Schema {
 	earlier := shallowCopy(release)
 	earlier.KeyedRequests = nil

@@ -87,9 +87,15 @@ func (tx *Tx) lockIfOpen() error {
 func (tx *Tx) End() {
 	tx.mu.Lock()
 	defer tx.mu.Unlock()
+
+	// Only a read-only transaction has a view, its snapshot of the rows. Release it, so that writes
+	// need not preserve those rows.
 	if tx.view != nil {
 		tx.suspend()
-		if tx.view.pin != nil && tx.scans > 0 { // an abandoned scan may hold an earlier pin
+
+		// A long read, such as that of a stream, replaces its snapshot (a pin) as it goes on. A
+		// scan that was never finished still holds the one that it began with, so expire them all.
+		if tx.view.pin != nil && tx.scans > 0 {
 			tx.db.viewMu.Lock()
 			tx.db.expireIf(func(p *pin) bool { return p.tx == tx })
 			tx.db.viewMu.Unlock()

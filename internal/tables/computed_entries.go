@@ -59,6 +59,9 @@ func (x *index) entryID(key string, r result) rowID {
 	b := x.appendPrefix(make([]byte, 0, 128), above)
 	b[kindOffset] = byte(r.kind())
 	b = append(b, r.columns()...)
+
+	// All rows of a group share its total. The other entries belong to one row, so they need its
+	// key.
 	if r.kind() != totalEntry {
 		b = append(b, key...)
 	}
@@ -85,11 +88,11 @@ func (x *index) entryFootprint(id rowID, value []byte) int {
 	switch kind := id.kind(); {
 	case value == nil:
 		return 0
-	case kind == rowEntry: // the value is that of its row
+	case kind == rowEntry: // value is that of its row, which the entry does not store
 		return format.RowCost(len(id))
 	case kind == totalEntry && x.Depth == 0:
-		// A move must know the footprint of each slot, so the slots that share this entry pay for
-		// it.
+		// This total spans slots, but a move must know the footprint of each slot. So each of its
+		// slotTotalEntries pays for it, by counting twice in the next case.
 		return 0
 	case kind == slotTotalEntry:
 		return 2 * format.RowCost(len(id)+len(value))
@@ -198,7 +201,8 @@ func (u *indexUpdate) join(id rowID, is result) {
 // totalOf returns what the row adds to the total of its group.
 func (u *indexUpdate) totalOf(r result) total { return newTotal(u.slot, r.amount()) }
 
-// addToTotal changes a group's total and, at depth 0, the part that the row's slot has in it.
+// addToTotal changes a group's total. At depth 0 a group spans slots, so it also changes the part
+// of the row's slot, which a read subtracts while the shard stores that slot without owning it.
 func (u *indexUpdate) addToTotal(group rowID, change total) {
 	add := func(id rowID) {
 		stored := u.entries.get(id)

@@ -14,7 +14,7 @@ func MayHaveRun(t *pb.Timer) wire.MayHaveRun {
 	switch {
 	case t.GetMaybeFired():
 		return wire.AllCallsMayHaveRun
-	case t.GetRetriedMaybeFired():
+	case t.GetRetriedMaybeFired(): // an operator has released its calls; see WeakenMayHaveRun
 		return wire.TasksMayHaveRun
 	}
 	return wire.FirstRun
@@ -38,13 +38,16 @@ const HeldBackReason = "not attempted: a handler that may have run before a loss
 	"perhaps with a random key, so the receiver may have executed the operation under another key"
 
 // HoldBackTask turns t, a new timer of the given name, into a dead letter if it is that of a task.
+// A dead letter runs only at an operator's request. A task needs that if it may repeat one from
+// before a loss of data under another key, so that its receiver would execute both.
 func (tx *Tx) HoldBackTask(name string, t *pb.Timer) {
 	if tx.db.catalog.TaskOf(TimerTable(name)) != nil {
 		HoldBack(t)
 	}
 }
 
-// HoldBack turns t, the timer of a task that has not been attempted, into a dead letter.
+// HoldBack turns t, the timer of a task that has not been attempted, into a dead letter. Its code
+// is Unknown, because the task may have run before a loss of data.
 func HoldBack(t *pb.Timer) {
 	t.Dead = true
 	t.Code = uint32(codes.Unknown)

@@ -30,6 +30,8 @@ func (tx *Tx) write(table, key string, value []byte) {
 // PreparePut is the first half of Put, and does not change tx. It calls the functions of the
 // table's computed indexes, so call it before Lock.
 func (tx *Tx) PreparePut(table, key string, m proto.Message) PreparedWrite {
+	// m may hold an unknown field from a newer release, in a oneof of which the handler has set
+	// another member. Drop it, or that release could read the old member. A nil m fails below.
 	if m != nil {
 		tx.db.dropReplacedMembers(table, m.ProtoReflect())
 	}
@@ -39,12 +41,14 @@ func (tx *Tx) PreparePut(table, key string, m proto.Message) PreparedWrite {
 		return PreparedWrite{err: status.Errorf(codes.InvalidArgument,
 			"understudy: table %q: value is nil, has invalid UTF-8 or lacks a required field", table)}
 	case tx.protocol >= format.RowDepthProtocol && wire.IsTooDeep(m, value):
-		// Every later Get of the row would fail, and so would every scan across it.
+		// Every later Get of the row would fail, and so would every scan across it. Earlier
+		// protocols accept such a row, and a replay of their entries must do the same.
 		return PreparedWrite{err: status.Errorf(codes.InvalidArgument,
 			"understudy: table %q: value nests more than %d messages", table, format.MaxRowDepth)}
 	case len(value) == 0: // an empty message is still a row, but a nil value would delete it
 		return tx.prepareWrite(Row{table, key, []byte{}})
 	default:
+		// Replicas compare their writes, so equal messages must have equal bytes.
 		return tx.prepareWrite(Row{table, key, wire.Canonical(m, value)})
 	}
 }

@@ -37,6 +37,7 @@ func (t *Turn) UseState() {
 func (t *Turn) Fetch(f func()) error {
 	switch {
 	case t.Tx == nil: // the service has no tables
+		// The handler has no transaction of its own, so fail the call through one from Effects.
 		t.Effects.Transact(func(tx *tables.Tx) { tx.Fail(errCannotFetch) })
 		return errCannotFetch
 	case t.Fetcher == nil: // for example, the handler is deterministic, or is that of a timer

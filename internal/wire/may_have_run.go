@@ -47,6 +47,7 @@ func WithOtherMarks(request []byte) (forms [][]byte) {
 		return nil
 	}
 
+	// The first value of MessageKey identifies the call, and stays. FirstRun has no second value.
 	id := caller[MessageKey][0]
 	earlier := maps.Clone(caller)
 	for _, mark := range []MayHaveRun{FirstRun, TasksMayHaveRun, ForeignCallsMayHaveRun, AllCallsMayHaveRun} {
