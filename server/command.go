@@ -129,8 +129,9 @@ func Main(service string, kind replica.Kind, register func(grpc.ServiceRegistrar
 	slog.SetDefault(slog.New(handler))
 
 	// The reader of standard error may exit or stall. Without a handler for SIGPIPE, Go would end
-	// the process at its next record. But a replica that outlived understudyctl dev would keep the
-	// ports that the next run needs.
+	// the process at its next record. A development group is exempt. Its replicas are started by
+	// understudyctl dev, which reads their output, and one that outlived it would keep the ports
+	// that the next run needs. A standalone replica runs with -dev, but without that command.
 	if isInDevelopmentGroup := c.Dev && !c.isStandalone(); !isInDevelopmentGroup {
 		signal.Notify(make(chan os.Signal, 1), syscall.SIGPIPE)
 	}

@@ -99,8 +99,8 @@ func (n *Node) openReplica() error {
 	}
 	files.register(m.registry, r.Status().Group)
 
-	// A program with an archive and a sink is meant to have a mirror. Export the position that the
-	// mirror should reach.
+	// A program with an archive and a sink (the database of WithMirror) is meant to have a mirror.
+	// Export the position that the mirror should reach as a metric.
 	if expectsMirror := archived != nil && o.openSink != nil; expectsMirror {
 		m.registry.MustRegister(newMirrorTarget(r.Status().Group, archived))
 	}
@@ -138,7 +138,9 @@ func isReflectionService(name string) bool { return strings.HasPrefix(name, "grp
 // checkReplica returns the errors of replica.New. The real replica needs the ports and the journal,
 // which an invalid configuration must not open, so this creates one that never serves.
 //
-// isLocated is false if the settings for the store are invalid, so that location is unusable.
+// isLocated is false if the settings for the store are invalid, so that location is unusable. It is
+// also unusable if it has seeds, which replace the store only for a client. In both cases a
+// placeholder lets replica.New check the other options.
 func (c Config) checkReplica(kind replica.Kind, o options, location settings.Location, isLocated bool) error {
 	if !isLocated || location.Seeds != nil { // another check has reported the cause
 		location = settings.Location{Target: "/unknown", Store: memory.NewStore()}
@@ -174,6 +176,8 @@ func (c Config) defaultReplicaOptions(location settings.Location) []replica.Opti
 }
 
 // replicaOptions translates the settings that need no cleanup. clients is the listener's address.
+// Outside development mode a replica waits for understudyctl create (WithoutBootstrap), because it
+// would otherwise create a second, empty group if the store had lost its data.
 func (c Config) replicaOptions(location settings.Location, clients string) (opts []replica.Option) {
 	addIf := func(ok bool, option replica.Option) {
 		if ok {

@@ -138,8 +138,11 @@ func (to *callee) Connect(ctx context.Context) (sharded bool, err error) {
 }
 
 // RouteOneWay implements turn.Callee. It returns the route on which the outbox finds the group for
-// a stored one-way call. The calls of one slot keep their order (needsLane), so the route must use
-// the key that the callee declares.
+// a stored one-way call. The calls of one slot keep their order, so the route must use the key that
+// the callee declares. needsLane keeps it from guessing the key from this program's descriptor.
+//
+// A call without keys has no slot. It goes to the group that was stored with it, or else to the one
+// that the connection's target names (home).
 func (to *callee) RouteOneWay(call *pb.OneWayCall) turn.Route {
 	r := &outboxRoute{c: to.c.serviceConn, keylessGroup: cmp.Or(call.GetGroup(), to.c.home.name),
 		destination: newDestination(call.GetMethod(), nil)}

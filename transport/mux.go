@@ -126,7 +126,10 @@ func (r *request) HandleReply(reply *pb.Reply, h *wire.Header) (f client.Failure
 	return failureOf(st.Err()), st.Err()
 }
 
-// unpack copies a multiplexed reply, if any, into the caller's response, header and trailer.
+// unpack copies a multiplexed reply, if any, into the caller's response, header and trailer. A
+// multiplexed call travels on the session's stream instead of in an RPC of its own, so unpack does
+// what gRPC's client would. err is the call's result so far, and end its final one. r.muxReply is
+// nil if the call was an ordinary RPC, or has no reply.
 func (r *request) unpack(err error) (end error) {
 	a := r.muxReply
 	maxSize := r.limits.receive
@@ -165,7 +168,8 @@ func (r *request) unpack(err error) (end error) {
 // isTrailersOnly reports whether gRPC would send a reply without a header.
 func isTrailersOnly(r *pb.Reply) bool { return len(r.GetStatus()) > 0 && len(r.GetHeader()) == 0 }
 
-// headerOf returns the header that gRPC's client would report for a reply.
+// headerOf returns the header that gRPC's client would report for a reply. r.forwarded is set if
+// this process is an entry replica, which makes the call on behalf of a stock gRPC client.
 func (r *request) headerOf(reply *pb.Reply) metadata.MD {
 	if isTrailersOnly(reply) {
 		return nil

@@ -59,8 +59,9 @@ func (g *groupCall) IsReadOnly() bool {
 }
 
 // Plan implements turn.NestedCall. The primary calls it before it sends a handler's call to another
-// group, to learn how: directly (the zero Plan), through the outbox, or with a ticket. Plan fails
-// if the call would return to a group that is waiting for it, a cycle that could deadlock.
+// group, to learn how: directly (the zero Plan), through the outbox, or with a ticket, which is a
+// logged sequence number by which the callee deduplicates the call. Plan fails if the call would
+// return to a group that is waiting for it, a cycle that could deadlock.
 func (g *groupCall) Plan(ctx context.Context, info turn.EffectInfo) (p turn.Plan, err error) {
 	c := g.to.c.serviceConn
 
@@ -89,8 +90,10 @@ func (g *groupCall) Plan(ctx context.Context, info turn.EffectInfo) (p turn.Plan
 
 	switch o, final := g.to.methodOptions(g.method); {
 	case c.cfg.isUnreplicated(g.method): // it is not deduplicated, so it needs no ticket
+		// An ordinary handler's run may be discarded and repeated, and would then write twice.
+		// MayWrite makes the primary refuse its call, unless that is known to be a read.
 		p.MayWrite = info.IsOrdinary && !options.IsDescribedReadOnly(g.method)
-	case o.ReadOnly: // nor does a read
+	case o.ReadOnly: // a read is safe to repeat, so it needs no ticket
 	case o.OneWay:
 		// The call goes to the outbox. No handler waits for it, so it cannot form a cycle.
 		p.OneWay, err = g.toOneWay(ctx, info.ID)
@@ -106,8 +109,9 @@ func (g *groupCall) Plan(ctx context.Context, info turn.EffectInfo) (p turn.Plan
 }
 
 // isRoutedLater reports whether the call enters the outbox although no shard has sent its options.
-// This program's descriptor must declare it one-way and keyed. The outbox finds its shard later, so
-// the handler need not wait, for example while all shards are down.
+// This program's descriptor must declare it one-way and keyed, and the handler must not have named
+// a group with CallGroup (scopeOf). The outbox finds its shard later, so the handler need not wait,
+// for example while all shards are down.
 func (g *groupCall) isRoutedLater() bool {
 	if !wire.OneWay(g.method) || scopeOf(g.opts) != "" || g.to.c.hasMethodOptions() {
 		return false
@@ -233,6 +237,8 @@ func (g *groupCall) toOneWay(ctx context.Context, id string) (*pb.OneWayCall, er
 		return nil, statusForwardedMetadata(g.method)
 	}
 
+	// Change a copy of the metadata. ChainKey lists the groups that wait for a call, for the cycle
+	// check, and MessageKey carries this call's ID.
 	md = metadata.Join(md)
 	delete(md, wire.ChainKey) // no handler waits for the call
 	md.Set(wire.MessageKey, id)
@@ -241,6 +247,10 @@ func (g *groupCall) toOneWay(ctx context.Context, id string) (*pb.OneWayCall, er
 	}
 	call := &pb.OneWayCall{Target: g.to.name, Method: g.method, Message: r.Message, Metadata: wire.MetadataToProto(md)}
 	c := g.to.c.serviceConn
+
+	// If the callee has shards, or CallGroup has named a group, select the group now, while the
+	// handler can still receive the error if there is none. The outbox sends a call without keys to
+	// the stored group.
 	hasChoice := c.isSharded() || scopeOf(g.opts) != ""
 	if hasChoice && !g.isRoutedLater() {
 		d := newDestination(g.method, g.opts)

@@ -138,8 +138,12 @@ func (c *serviceConn) invokeOneWay(
 
 // prepareOneWay waits briefly for a first session, and assigns the call to the lane of its slot.
 //
-// The calls of a lane are sent one at a time, so they keep their order when the slot moves. The
-// wait may reveal that the service is sharded.
+// The calls of a lane are sent one at a time, so they keep their order when the slot moves. An
+// unsharded service needs no lanes.
+//
+// The wait lets a Close that follows deliver the call, because Close delivers only calls that were
+// sent. A group's session opens only after markCalled. The wait may also reveal that the service is
+// sharded, so the session of the call's shard is then awaited too.
 func (c *serviceConn) prepareOneWay(ctx context.Context, call *client.OneWay, r *request) error {
 	if !c.isSharded() {
 		c.home.markCalled()
@@ -160,9 +164,9 @@ func (c *serviceConn) prepareOneWay(ctx context.Context, call *client.OneWay, r 
 	if err != nil {
 		return err
 	}
-	call.Routed = true
+	call.Routed = true // it keeps its place in the connection's queue, but the shard's client sends it
 	call.Lane = d.slot
-	call.Exclusive = d.slot == slotUnknown
+	call.Exclusive = d.slot == slotUnknown // it may belong to any lane
 	g.markCalled()
 	g.client.AwaitFirstSession(ctx, nil)
 	return nil

@@ -14,10 +14,11 @@ import (
 // retryOnChange repeats a call for as long as its handler returns understudy.RetryOnChange and the
 // handler's timeout lasts. err is the result of the first attempt, which has set r.Sleeper.
 //
-// The timeout ends with a last attempt, because another call may have used the same idempotency
-// key meanwhile. Each attempt has a default timeout of its own.
+// Each attempt that asks the call to wait sets r.Sleeper again. r.MayWait is false for the attempt
+// after the timeout, which therefore ends the loop. That last attempt is made because another call
+// may have used the same idempotency key meanwhile. Each attempt has a default timeout of its own.
 func (c *serviceConn) retryOnChange(ctx context.Context, r *request, multiplex bool, err error) error {
-	draining := client.Draining(ctx)
+	draining := client.Draining(ctx) // closed when a replica that forwards the call is stopping; else nil
 	for began := time.Now(); r.Sleeper != nil; {
 		sleeper := r.Sleeper
 		deadline := began.Add(r.Sleeper.Timeout)
@@ -51,7 +52,7 @@ func (r *request) prepareRepeat(err error) {
 	r.muxReply = nil
 	r.Sleeper = nil
 	r.MaybeExecuted = false
-	r.Woken = true
+	r.Woken = true // the attempt repeats one that has slept
 }
 
 // repeat makes another attempt of a waiting call.

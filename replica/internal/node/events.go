@@ -26,7 +26,8 @@ func creationEvent(g election.Group, old uint64) *pb.Event {
 func (e electionResult) isHandover() bool { return e.View.FirstOrderNum != 0 }
 
 // event returns the entry for the group's timeline that describes an election: a reattachment, a
-// restart, a failover or a handover.
+// restart, a failover or a handover. e.View is the group's record after the election, and e.Former
+// the primary before it. e.reason says why that primary was suspected; see describeLoss.
 func (e electionResult) event(succeedsSlowPrimary bool) *pb.Event {
 	// A primary succeeds itself only after understudyctl reattach, to hold back the pending work.
 	if e.Former == e.View.Primary {
@@ -71,7 +72,9 @@ func describeSessionWait(t *member.Takeover) string {
 // loaded its journal.
 const reasonRestart = "the group restarted from its journals"
 
-// describeLoss returns the reason for a failover, given the error that ended replication.
+// describeLoss returns the reason for a failover, given the error that ended replication. A replica
+// is recovering if it has loaded its journal and has not yet caught up with a primary. It then
+// reports a restart, whatever the error is.
 func (in *incarnation) describeLoss(cause error) string {
 	switch {
 	case in.m.IsRecovering():

@@ -175,6 +175,8 @@ func (r *reattachment) poll(ctx context.Context, generation int64) (previous int
 	if err != nil {
 		return 0, err
 	}
+
+	// CallsLost makes the primary hold back the pending calls and tasks, which may have run.
 	r.claim.CallsLost = mayHaveServedAlone(r.without, members)
 
 	// No response may contradict the record that this replica is about to write.

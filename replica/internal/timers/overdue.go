@@ -12,7 +12,9 @@ type Overdue struct {
 // NewOverdue returns an Overdue without timers.
 func NewOverdue() *Overdue { return &Overdue{future: NewTree(IsEarlier)} }
 
-// Apply records the change of a timer's row.
+// Apply records the change of a timer's row. c.Old is empty for a new timer, and c.Value for a
+// deleted one. An old timer that o.future lacks has been counted in o.due. A new one always enters
+// o.future, even if its time has passed, and the next Count moves it.
 func (o *Overdue) Apply(c tables.Change) {
 	if old := tables.DecodeTimer(c.Old); old != nil {
 		item := Item{old.GetDueUs(), tables.Row{Table: c.Table, Key: c.Key}}

@@ -263,13 +263,18 @@ func (tr *Tracker) Echo(p *Peer, ret lease.Return, elapsed time.Duration) bool {
 	return true
 }
 
-// MayAdmit reports whether a required joiner may be added to the in-sync set. k is the end of the
-// log when the joiner became required, and isDurable reports whether the primary's journal has it.
+// MayAdmit reports whether a required joiner may be added to the in-sync set. A peer is required if
+// an entry becomes stable only once that peer has it. k is the end of the log when the joiner
+// became required, and isDurable reports whether the primary's journal has it.
 //
 // The joiner may lack entries that became stable before it was required. Its checkpoint may also
 // include entries that another backup lacks, and that the joiner could not supply as primary. So
-// all must have entry k. To avoid deadlock, retained members are exempt, and the primary need not
-// be serving while a side effect waits for more replicas.
+// all must have entry k.
+//
+// Two exemptions avoid deadlock. A retained member need not have k: it has failed, and stays
+// required only because the group would otherwise be below its minimum size (the floor), which the
+// joiner is to restore. And the primary need not be serving while a side effect waits for more
+// replicas.
 func (tr *Tracker) MayAdmit(p *Peer, k orderstate.OrderNum, isDurable bool, in Input) bool {
 	effectNeedsJoiner := in.EffectWaits && tr.IsBelow(in.Floor)
 	acceptsJoiners := in.Serving || effectNeedsJoiner

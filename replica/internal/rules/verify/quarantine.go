@@ -98,7 +98,8 @@ func (q *Quarantine) Compared(k orderstate.OrderNum, equal bool) {
 }
 
 // Replaced records that the state was replaced by the primary's as of entry k. That resolves the
-// mismatches up to k, except in a stateless service, whose checkpoint replaces nothing.
+// mismatches up to k, except in a stateless service, whose checkpoint replaces nothing. The state
+// no longer results from this replica's own replay, so the doubts about that replay end too.
 func (q *Quarantine) Replaced(k orderstate.OrderNum) {
 	maps.DeleteFunc(q.pending, func(_ string, p Verdict) bool { return p.UpTo <= k && !q.Stateless })
 	q.ForgetReplay()
