@@ -32,7 +32,8 @@ type ordersClient struct {
 
 // ordersClientMain runs the client process of the benchmark orders, which takes commands from in.
 // It reuses the type YCSBLoad: Records is the number of rows to create, Limit the number of calls
-// to make, and Reads is 1 for reads and 0 for writes.
+// to make, and Reads is 1 for reads and 0 for writes. The report's Checksum covers the replies of
+// one command, and the parent process compares it between the systems.
 func ordersClientMain(s system.System, cfg clientConfig, in io.Reader, out io.Writer) error {
 	m := meter.New(cfg.delay)
 	conn, err := s.Dial(cfg.target, m)
@@ -100,6 +101,7 @@ func (c *ordersClient) fill(ctx context.Context, rows int, isPostgres bool) (cal
 		_, err = c.shop.Load(ctx, new(shop.LoadRequest)) // see shop.Postgres.Load
 		return calls, err
 	}
+	// The stream outlives this command: each later call of place receives from it.
 	c.events, err = c.shop.Watch(context.WithoutCancel(ctx), new(shop.WatchRequest))
 	return calls, err
 }
@@ -127,6 +129,8 @@ func (c *ordersClient) readAccounts(ctx context.Context, callers int, n uint64) 
 	before := c.read
 	c.read += n
 	return c.callEach(ctx, callers, n, func(ctx context.Context, i uint64) error {
+		// NthRequest hashes its number. The complement gives other numbers than place uses, so that
+		// the reads do not follow the customers of the orders.
 		customer := shop.NthRequest(^(before + i), c.customers).GetCustomer()
 		statement, err := c.shop.Account(ctx, &shop.AccountRequest{Customer: customer})
 		sum := statement.GetCustomer().GetBalance()

@@ -37,6 +37,8 @@ const (
 // Package synctest needs a test, so the command runs as one. It exits before PASS is printed.
 func main() {
 	testing.Main(nil, []testing.InternalTest{{Name: "fetch", F: func(t *testing.T) {
+		// All calls update one row. With oneKey, the method declares that row's key as its lock.
+		// The cases one_row declare no key.
 		oneKey := replica.WithKey(counter.Counter_Add_FullMethodName, "key")
 		measure(t, "fetch_one_row", service{usesFetch: true})
 		measure(t, "fetch_one_key", service{usesFetch: true}, oneKey)

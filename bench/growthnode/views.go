@@ -62,6 +62,8 @@ func classOf(_ understudy.Path, j *jobs.Job) (uint32, int64, bool) {
 func rewrite(name string, table *understudy.Table[*jobs.Job]) testservice.Method {
 	return testservice.Unary(name, func(_ *service, ctx context.Context, first *jobs.Job) (*jobs.Reply, error) {
 		for i := range uint32(RewrittenRows) {
+			// 37 has no factor in common with 1000 or with classes, so the rows get distinct
+			// priorities in every class.
 			j := &jobs.Job{Queue: first.Queue, Id: first.Id + uint64(i), Priority: (first.Priority + 37*i) % 1000,
 				Payload: make([]byte, 20)}
 			table.Put(ctx, keyOf(j), j)

@@ -58,7 +58,9 @@ func Parse(command string, args []string, out, errOut io.Writer, declare func(*f
 	return c, err
 }
 
-// Serve runs s on the bare library and without TLS, until stdin is closed.
+// Serve runs s on the bare library and without TLS, until stdin is closed. The handlers are
+// deterministic, so every replica runs them, unless s.Options has replica.WithOrdinaryHandlers,
+// which takes precedence.
 func (c Config) Serve(s Service) (err error) {
 	signal.Ignore(os.Interrupt) // the parent process handles Ctrl-C
 	clients, clientsErr := net.Listen("tcp", c.listen)
@@ -91,8 +93,9 @@ func (c Config) Serve(s Service) (err error) {
 	return r.Serve(ctx, grpcServer, clients)
 }
 
-// ServeMain runs s under server.Main, with mutual TLS and a journal. It ends the process when stdin
-// is closed.
+// ServeMain runs s under server.Main, with mutual TLS and a journal, and with the same kind of
+// handlers as Serve. It replaces os.Args, from which Main reads its settings. It ends the process
+// when stdin is closed.
 func (c Config) ServeMain(s Service) {
 	os.Args = []string{os.Args[0], "-name", c.name, "-etcd", c.etcd, "-tls", c.tls, "-journal", c.journal,
 		"-listen", c.listen, "-peers", c.peers, "-monitoring", "off"}

@@ -75,6 +75,9 @@ func (p Postgres) Place(ctx context.Context, r *PlaceRequest) (*Receipt, error) 
 	}
 	defer conn.Release()
 
+	// place is the logic that the compared systems share. Read in advance every row that it will
+	// ask s for: the customer, the item, the terms of the region, the plan and the supplier, and
+	// the newest orders. It then only queues its writes in s.
 	s := &postgresStore{customerRow: new(Customer), itemRow: new(Item), termRows: [3]*Terms{{}, {}, {}}}
 	var reads pgx.Batch
 	reads.Queue("begin")

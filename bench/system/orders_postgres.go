@@ -23,7 +23,8 @@ var postgresSettings = []string{
 }
 
 // postgresSystem returns one gRPC server with the settings of a productionRaft, in front of a
-// primary and two standbys of PostgreSQL. Their CPU time counts as that of the server.
+// primary and two standbys of PostgreSQL. Their CPU time counts as that of the server. With inSQL,
+// the logic of an order runs as one SQL statement instead of in Go.
 func postgresSystem(name string, inSQL bool) System {
 	return System{
 		Name: name, Production: true, Disk: true, Workload: Workload{Shop: true, Postgres: true}, Dial: dialWithTLS,
@@ -44,7 +45,8 @@ type postgresServer struct {
 	databases []*pgproc.Server // the primary comes first
 }
 
-// startDatabases starts the three servers with TLS, and returns a connection for each caller.
+// startDatabases starts the primary and its two standbys, and returns a pool of TLS connections to
+// the primary, which is large enough to give each caller its own.
 func (s *postgresServer) startDatabases(ctx context.Context, dir string, m *meter.Meter) (*pgxpool.Pool, error) {
 	certificates := filepath.Join(dir, ReplicaTLSDir)
 	if err := writeCertificates(certificates, newCertificate("bench", "postgres")); err != nil {

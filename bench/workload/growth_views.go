@@ -17,7 +17,8 @@ import (
 // viewCommitsPart compares its operations with its first one.
 const viewCommitsPart = "view-commits"
 
-// measureViews measures the reads of views in an unsharded service with the given number of rows.
+// measureViews measures the reads of views, which are the computed indexes and the sums of a table,
+// in an unsharded service with the given number of rows.
 func (t *growthTrial) measureViews(ctx context.Context, rows int) error {
 	s, err := t.startFilled(ctx, "FillReported", rows)
 	if err != nil {
@@ -45,7 +46,9 @@ func (t *growthTrial) measureShardViews(ctx context.Context, rows int) error {
 	return t.readViews(ctx, s, rows, transport.CallGroup(s.name+".s1"))
 }
 
-// readViews records the CPU time of each kind of read. The options apply to calls without a key.
+// readViews records the CPU time of each kind of read. A sum of depth 1 covers one queue, which is
+// the call's key. A sum of depth 0 and the page cover all queues, so their calls have no key. opts
+// apply only to those calls, which must name a shard if the service has several.
 func (t *growthTrial) readViews(ctx context.Context, s *growthService, rows int, opts ...grpc.CallOption) error {
 	// A sum is read so quickly that a short run would mostly measure the replicas' background work.
 	const calls = 30_000
@@ -65,7 +68,7 @@ func (t *growthTrial) readViews(ctx context.Context, s *growthService, rows int,
 // measureViewCommits records the CPU time per replaced row, in tables that differ only in their
 // index or view. Each call replaces many rows, so that the cost of the call hides no difference.
 func (t *growthTrial) measureViewCommits(ctx context.Context, rows int) error {
-	rows = max(rows, growthnode.RewrittenRows)
+	rows = max(rows, growthnode.RewrittenRows) // one call rewrites that many existing rows
 	const rounds = 5
 	calls := t.scale(200)
 	s, err := t.startService(ctx)
@@ -98,7 +101,8 @@ func (t *growthTrial) measureViewCommits(ctx context.Context, rows int) error {
 				return err
 			}
 
-			// measure has appended its result. Accumulate the mean of the rounds.
+			// measure has appended its result to t.results. Accumulate the mean of the rounds,
+			// which replaces those single results below.
 			sums[i] = growthResult{table.operation, sums[i].each + t.results[len(t.results)-1].each/rounds}
 		}
 	}
@@ -106,7 +110,8 @@ func (t *growthTrial) measureViewCommits(ctx context.Context, rows int) error {
 	return nil
 }
 
-// drawRewrite returns a request that rewrites random rows of a table with the given size.
+// drawRewrite returns a request that rewrites random rows of a table with the given size. The table
+// has growthBatch rows in each queue, and the rewritten range lies within one queue.
 func drawRewrite(rows int) *jobs.Job {
 	queue := rand.N(max(rows/growthBatch, 1))
 	id := rand.N(min(rows, growthBatch) - growthnode.RewrittenRows + 1)

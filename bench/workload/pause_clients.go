@@ -23,8 +23,10 @@ import (
 
 const logReplicaName = "log-replica"
 
-// runLogReplica runs a replica for the part clients of the benchmark pause, whose group the harness
-// of the suite clients drives. args are flags of server.Main.
+// runLogReplica runs one replica of the log service that measureClients disturbs. args are flags of
+// server.Main. The agent takes the commands of the parent's stock.Group from stdin, and answers on
+// out. Its interceptor adds no context value that a handler needs, which WithoutContextValues
+// confirms.
 func runLogReplica(args []string, out, _ io.Writer) error {
 	os.Args = append([]string{os.Args[0]}, args...)
 	agent := new(stock.Agent)
