@@ -195,6 +195,8 @@ func printExportWarnings(w io.Writer, t archive.Timeline, e archive.Exported, is
 		fmt.Fprintln(w, "a restore or a replay skips the entries that an operator has skipped:",
 			oneLine(strings.Join(e.Skipped, ", ")))
 	}
+	// A replica quarantines itself before it replays entries that another version of the service
+	// wrote, and waits for the operator to accept that with promote.
 	if len(e.OtherVersions) > 0 {
 		fmt.Fprintf(w, "the file also has entries of the versions %q; complete its restore with promote\n",
 			e.OtherVersions)

@@ -208,6 +208,8 @@ func (g *group) adviseOnAbsence(ctx context.Context) string {
 	// A lost group looks like a new one, so name the remedy that preserves data first.
 	advice := "if the store has lost it, run understudyctl reattach or snapshot restore; " +
 		"if it is new, run understudyctl create " + shellWord(g.name)
+	// The etcd of the command dev starts empty, so it has lost nothing. Replicas with -dev create
+	// their group themselves.
 	if g.isDev {
 		advice = "if its replicas lack -dev, run understudyctl create " + shellWord(g.name)
 	}

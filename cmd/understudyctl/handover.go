@@ -105,14 +105,16 @@ func primaryOf(view election.State) (election.Replica, error) {
 	return primary, nil
 }
 
-// verifyTurns waits until the named backup has compared the given number of turns with the primary.
-// It fails on a mismatch, and writes a progress line every 10 s.
+// verifyTurns waits until the named backup has compared the given number of turns (executions of a
+// handler) with the primary. It fails on a mismatch, which is a turn whose output differed, and
+// writes a progress line every 10 s. If turns is 0, as without --verify-turns, it returns at once.
 func (g *group) verifyTurns(ctx context.Context, name string, turns uint64, progress io.Writer) error {
 	for lastReport := (time.Time{}); turns > 0; {
 		st, err := g.statusOfName(ctx, name)
 		if err != nil {
 			return err
 		}
+		// The failures precede the count, so that a backup that has differed never passes.
 		switch d := st.FirstMismatch; {
 		case st.Role == replica.RolePrimary: // the caller reports this case
 			return nil

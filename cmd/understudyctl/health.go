@@ -36,7 +36,7 @@ func (h health) err() error {
 // A rollout waits for a healthy group, so trouble whose repair is a rollout must not count here.
 // serviceNotices reports it instead.
 func (s *groupStatus) assess() {
-	// Start with what the replica with the newest view reports. Each problem degrades the health.
+	// Start with what the replica in the latest epoch reports. Each problem degrades the health.
 	s.Health = healthy
 	if newest := s.newest(); newest == nil {
 		s.Health = unknown
@@ -76,6 +76,8 @@ func (s *groupStatus) assess() {
 	canTakeOver := func(r replicaStatus) bool {
 		return r.Ready && r.Status.Role == replica.RoleBackup && r.Status.Ineligible == ""
 	}
+	// If no replica has answered, nothing is known about the backups. A development group may run
+	// alone.
 	if s.Health != unknown && !s.Development && !slices.ContainsFunc(s.Replicas, canTakeOver) {
 		s.addProblem("no backup is ready to take over")
 	}
@@ -127,7 +129,8 @@ func describeSlow(m replica.SlowMember, primary string) string {
 const stuckMoveTimeout = 10 * time.Second
 
 // assessSlots adds the problems of a shard: a move that is stuck, and slots that it does not serve.
-// shard is nil if the service is not sharded.
+// A slot is a share of the keys. It is ceded once the shard has handed it to another group, and
+// calls for it wait until that group has installed it. shard is nil if the service is not sharded.
 func (s *groupStatus) assessSlots(shard *replica.ShardStatus) {
 	s.Shard = shard
 	if shard == nil {
@@ -224,7 +227,9 @@ func (s *groupStatus) countRequired() (n int) {
 	return n
 }
 
-// problemOf returns why a replica is not ready, or "".
+// problemOf returns why a replica is not ready, or "". A retained replica is one that the primary
+// reports as failed, but keeps in the in-sync set to satisfy MinInSync. That case comes first,
+// because such a replica is usually silent too, and needs its own remedy.
 func (s *groupStatus) problemOf(r replicaStatus) string {
 	switch st := r.Status; {
 	case r.Retained:

@@ -53,6 +53,7 @@ func (h history) table(w *strings.Builder) {
 		if e.From != "" {
 			name = e.From + " -> " + name
 		}
+		// Only a failover or a handover has From. It shows its duration even if that is zero.
 		if e.From != "" || e.Duration > 0 {
 			took = e.Duration.Round(100 * time.Microsecond).String()
 		}

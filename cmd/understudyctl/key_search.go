@@ -62,6 +62,7 @@ func searchKey(text string, isMatch, hasRowsBelow keyProbe) (result keySearch, f
 		result.found = append(result.found, parsed)
 	}
 	meanings := keytext.NewQuery(text).Meanings(func(key string) bool { return ask(hasRowsBelow, key) })
+	// The text has no meaning that is a valid key, so report what is wrong with the literal one.
 	if len(meanings) == 0 && result.found == nil && failure == nil {
 		return result, fmt.Errorf("invalid key: %w", tables.CheckKey(parsed))
 	}
@@ -75,7 +76,8 @@ func searchKey(text string, isMatch, hasRowsBelow keyProbe) (result keySearch, f
 }
 
 // findKey is like searchKey, but returns the only match, or "" if there is none. It fails if there
-// are several, because a command must not guess which rows it prints or changes.
+// are several, because a command must not guess which rows it prints or changes. Without a match it
+// returns any refusal, because the refused key may have rows elsewhere.
 func findKey(text string, isMatch, hasRowsBelow keyProbe) (string, error) {
 	result, err := searchKey(text, isMatch, hasRowsBelow)
 	switch {

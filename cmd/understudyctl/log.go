@@ -94,7 +94,10 @@ const (
 	logUnknown // the entry belongs to a stream whose opening, with the filtered fields, was not read
 )
 
-// match reports whether the filter selects e, rejects it, or cannot tell.
+// match reports whether the filter selects e, rejects it, or cannot tell. Only the opening of a
+// stream has the filtered fields, so an entry that lacks it is set aside before they are compared.
+// A call without keys may have written the rows of any key, so it is counted for printOmissions, if
+// it passes the other filters. An internal entry is no call, and is not counted.
 func (f logFilter) match(e *logEntry) logMatch {
 	isFiltered := f.method != "" || f.key != nil || f.principal != ""
 	switch {

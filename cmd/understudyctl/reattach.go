@@ -35,6 +35,8 @@ This command requires an operator certificate: see --tls.`,
 			}
 			return flags.withGroup(cmd, args[0], func(ctx context.Context, g *group) error {
 				view, err := g.read(ctx)
+				// read returns errNoPrimary if etcd lacks the group, which is what this command
+				// repairs. view still lists the replicas that have registered there.
 				if err != nil && !errors.Is(err, errNoPrimary) {
 					return err
 				}

@@ -269,6 +269,8 @@ func scanRows(
 	for emitted := uint(0); first < end; {
 		req.Limit = inspect.MaxRows
 		if limit > 0 {
+			// The limit may be reached at the end of one group's slots. Then ask the next group for
+			// one row, only to learn whether more follow.
 			req.Limit = uint32(min(max(limit-emitted, 1), inspect.MaxRows))
 		}
 		var page *pb.InspectResponse
@@ -279,6 +281,7 @@ func scanRows(
 		err := s.visit(ctx, func(owners []string, inspect inspectFunc) (err error) {
 			req.Slots = nil
 			next = end
+			// The rows of a group table belong to no slot, so a walk by slots cannot find them.
 			if owners != nil && tables.IsGroupTable(req.Table) {
 				return fmt.Errorf("each group has its own table %s; name a group, or pass --replica", req.Table)
 			} else if owners != nil {
@@ -314,6 +317,8 @@ func scanRows(
 			req.After = stored.GetKey()
 			first = int(slot.Of(string(stored.GetKey())))
 		}
+		// After the last page of these slots, go on to the next ones. Otherwise the next request
+		// continues after the last row, from that row's slot.
 		if !page.GetMore() {
 			first = next
 		} else if emitted == limit {

@@ -36,6 +36,7 @@ func timesOf(table string, value []byte) (times rowTimes) {
 	timer := new(pb.Timer)
 	switch {
 	case proto.Unmarshal(value, timer) != nil: // the row reports that error
+	// A dead letter is never due, so its field DueUs holds the time at which it became one.
 	case timer.GetDead():
 		times.DeadSince = format(timer.GetDueUs())
 	default:
@@ -56,6 +57,7 @@ func withTextKeys(timer json.RawMessage) json.RawMessage {
 	for _, key := range keys {
 		text = append(text, string(key))
 	}
+	// The separator keeps the invalid ends of two keys from forming one valid character.
 	if utf8.ValidString(strings.Join(text, "/")) {
 		fields["keys"], _ = json.Marshal(text)
 	} else {

@@ -200,6 +200,7 @@ which move, balance and drain always do first.`,
 			for _, key := range keys {
 				slots = append(slots, int(slot.Of(parseExactKey(cmd.ErrOrStderr(), key))))
 			}
+			// Without GROUP the plan stays nil, and run only completes the interrupted moves.
 			var plan mover.Planner
 			if (len(args) == 2) != (len(slots) > 0) {
 				return usageError{errors.New("GROUP and --slots or --key must be given together")}
@@ -356,6 +357,8 @@ drained and stopped with --drained. If such a group does own slots, they get two
 		Example: `  understudyctl shards adopt bank bank.s2`,
 		Args:    usage(cobra.ExactArgs(2)),
 		RunE: func(cmd *cobra.Command, args []string) error {
+			// withMover passes the flag's value on to the mover. Here it is only checked and
+			// described.
 			fate, ok := fateOfUnsent[mover.UnsentCalls(unsent)]
 			if !ok {
 				return usageError{errors.New("--unsent-calls must be send or hold")}
@@ -370,6 +373,8 @@ drained and stopped with --drained. If such a group does own slots, they get two
 				if len(a.Unsent) > 0 {
 					fmt.Fprintf(r.out, "the unsent one-way calls of %s %s\n", strings.Join(a.Unsent, ", "), fate)
 				}
+				// Unsent calls need --unsent-calls. A dry run only prints that, and ask then ends
+				// it.
 				if err := r.CheckChoice(a); err != nil {
 					if !c.dryRun {
 						return usageError{err}

@@ -82,7 +82,7 @@ type keyLocation struct {
 // list asks every group for its slots, and returns the result of shards list. It also locates each
 // of the stored keys.
 func (r *shardsRun) list(ctx context.Context, keys []string) (*shardList, error) {
-	l, err := r.Survey(ctx, true)
+	l, err := r.Survey(ctx, true) // with the sizes of the slots
 	if err == nil {
 		err = l.CheckSharded()
 	}

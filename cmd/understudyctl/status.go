@@ -129,7 +129,9 @@ func (g *group) collectStatus(ctx context.Context) (*groupStatus, error) {
 	return g.queryReplicas(ctx, view), nil
 }
 
-// queryReplicas queries the replicas of view concurrently.
+// queryReplicas returns the status of a group, given view, its record in the store. It queries the
+// replicas concurrently, and then assesses the health. A replica that does not answer gets a
+// StatusError.
 func (g *group) queryReplicas(ctx context.Context, view election.State) *groupStatus {
 	s := &groupStatus{
 		Group: g.name, ID: strconv.FormatUint(view.Group.ID, 16), Level: view.Group.Level,
@@ -139,9 +141,12 @@ func (g *group) queryReplicas(ctx context.Context, view election.State) *groupSt
 		QuorumCommit: view.Group.HasQuorumCommit(), QuorumCommitSuspended: isQuorumCommitSuspended(view.Group),
 	}
 	s.lacksJournals = view.Group.Durability == ""
-	if view.Group.Replaces != "" { // only the reservation of replace-group discards a group
+	// A reserved group is a placeholder that snapshot restore or replace-group has made. Only the
+	// latter discards an earlier group, which Replaces then lists.
+	if view.Group.Replaces != "" {
 		s.reservedFor = "replace-group"
 	}
+	// These include replicas that have lost their registration, because they may still be running.
 	replicas := view.Addressable()
 	for _, r := range replicas {
 		_, registered := view.Replica(r.Name)

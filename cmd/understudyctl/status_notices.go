@@ -114,6 +114,7 @@ func (s *groupStatus) serviceNotices() (n notices) {
 		return nil
 	}
 
+	// A service without tables has no enforced quota.
 	if st.State.Enforced && st.State.Bytes >= st.State.Quota {
 		n.add(severityWarning, "the state has reached its quota, so calls that grow it fail; "+
 			"delete rows, or add memory")
@@ -122,7 +123,9 @@ func (s *groupStatus) serviceNotices() (n notices) {
 		n.add(severityWarning, "a caller uses %d %% of its space for the idempotency keys of tasks, beyond which "+
 			"its calls fail; see docs/runbooks/rejected-calls.md", percent)
 	}
-	if st.Timers.Failing > 0 && retryingTimers(st) > 0 { // a task has a notice of its own
+	// The counts of timers include tasks, which have a notice of their own in taskNotices. So add
+	// this one only if a timer that belongs to no task is being retried.
+	if st.Timers.Failing > 0 && retryingTimers(st) > 0 {
 		n.add(severityWarning, "%s", s.describeFailing(st))
 	}
 	if st.Timers.Dead > 0 || st.Outbox.Dead > 0 {
@@ -138,6 +141,8 @@ func (s *groupStatus) serviceNotices() (n notices) {
 			count(c.OverdueTimers, "timer or task is", "timers or tasks are"))
 	}
 	for _, m := range st.Migrations {
+		// Before the start, Blocked only names what the migration waits for, which workNotices
+		// reports. Afterwards it says why the conversion fails.
 		if m.Started && m.Blocked != "" {
 			n.add(severityWarning, "migration %s is failing: %s; correct the row, or deploy a release that converts it",
 				m.Name, m.Blocked)
@@ -151,13 +156,14 @@ func (s *groupStatus) workNotices(r replicaStatus) (n notices) {
 	st := r.Status
 	for _, m := range st.Migrations {
 		switch {
-		case m.Done || r.Name != s.Primary:
+		case m.Done || r.Name != s.Primary: // report each migration once; only the primary sets Blocked
 		case m.Started:
 			n.add(severityNote, "migration %s has converted %s", m.Name, count(m.Rows, "row", "rows"))
 		case m.Blocked != "":
 			n.add(severityNote, "migration %s is %s", m.Name, m.Blocked)
 		}
 	}
+	// A replica keeps (carries) the tables of another release, as after a rollback.
 	if st.Carried != nil {
 		n.add(severityNote, "%s carries rows that its release does not declare: %s",
 			r.Name, strings.Join(st.Carried.Tables, ", "))
@@ -206,6 +212,8 @@ func (s *groupStatus) describeFailingTask(t replica.TaskStatus) string {
 	}
 
 	details := "for its errors, " + s.listPendingAdvice()
+	// Only the replica that made the failed attempt has the text of its error. After a change of
+	// the primary, the list thus has only the error's code until the next attempt.
 	if !t.HasErrorText && !t.NextRetryAt.IsZero() {
 		details = "only a former primary had the text of its error"
 	}
@@ -254,7 +262,9 @@ func (s *groupStatus) replicaNotices(r replicaStatus) (n notices) {
 		n.add(severityWarning, "%s has a peer certificate that expires at %s; renew it",
 			r.Name, c.NotAfter.Format(time.RFC3339))
 	}
-	if st.Quarantine != "" && !strings.Contains(st.NotReadyReason, st.Quarantine) { // another reason hides it
+	// The group's problems already show NotReadyReason. Add the quarantine only if another reason
+	// hides it there.
+	if st.Quarantine != "" && !strings.Contains(st.NotReadyReason, st.Quarantine) {
 		n.add(severityWarning, "%s is quarantined: %s", r.Name, st.Quarantine)
 	}
 	if st.Ineligible != "" {
@@ -277,7 +287,8 @@ func describeKey(key string) string {
 		return "all keys"
 	}
 
-	// A shortened key may be that of another row, as when #1234 becomes #1.
+	// Say so if the key is shortened. Its start may be the key of another row, as when #1234
+	// becomes #1.
 	shown := keytext.Show(key)
 	if start := fmt.Sprintf("%.80s", shown); start != shown {
 		return "a key that starts with " + quoteForShell(start)

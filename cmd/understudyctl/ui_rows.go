@@ -72,7 +72,8 @@ func (g *group) browse(ctx context.Context, query url.Values) (any, error) {
 		return nil, err
 	}
 
-	// A shard refuses the keys of other shards. Tell the operator which groups have those.
+	// A shard refuses the keys of other shards. Tell the operator which groups have those. If no
+	// other group does and nothing was found, the refusal has another cause, and is the answer.
 	var elsewhere []string
 	if result.refused != nil {
 		elsewhere = otherOwners(result.refused, g.name, g.serviceMap(ctx))
@@ -124,7 +125,9 @@ func readPage(ctx context.Context, s source, table string, keys []string, after 
 		if len(page.Rows) > browsePageSize {
 			break
 		}
-		if tables.CheckBound(key, after) != nil { // an earlier page has had the rows of this key
+		// CheckBound fails unless after is empty, or is at or below key. The keys are sorted, so
+		// one that precedes the key with after has had its rows on an earlier page.
+		if tables.CheckBound(key, after) != nil {
 			continue
 		}
 
@@ -139,7 +142,7 @@ func readPage(ctx context.Context, s source, table string, keys []string, after 
 		if _, err := scanRows(ctx, s, below, browsePageSize+1, add); err != nil {
 			return page, err
 		}
-		after = ""
+		after = "" // the remaining keys start at their first row
 	}
 
 	if len(page.Rows) > browsePageSize {
