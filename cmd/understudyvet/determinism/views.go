@@ -6,13 +6,15 @@ import (
 	"strings"
 )
 
-// reportViews reports the hazards in the functions of the package's views. Every replica calls such
-// a function, at other times, so it must be deterministic even beside ordinary handlers.
+// reportViews reports the hazards in the functions of the package's views, which are its computed
+// indexes and sums. Every replica calls such a function, at other times, so it must be
+// deterministic even if the service's handlers are ordinary, and run only at the primary.
 func (s *scanner) reportViews() {
 	w := newWalker(s.program, enterSideEffects)
 	for _, call := range s.views {
 		for _, found := range w.walk(s.argumentNode(call), hazard.isNondeterministic) {
-			// The usual remedy for a clock or a random number needs a handler's context.
+			// The usual remedy for a clock or a random number needs a handler's context, which a
+			// view lacks. The remedies for these three kinds need none, so they stay.
 			if !slices.Contains([]kind{mapOrder, marshaledMap, unstableText}, found.Kind) {
 				found.remedy = viewRemedy
 			}
@@ -30,6 +32,7 @@ var scanOptions = []string{"Equal", "After", "Before", "Reverse"}
 // checkScanOptions reports an option of a table scan that has no effect, because a later option of
 // the same kind replaces it. For example, Equal(a), Equal(b) does not mean Equal(a, b).
 func (s *scanner) checkScanOptions(call *ast.CallExpr) {
+	// Check only the user's module, and only calls of the library's methods, such as Table.Scan.
 	if !isOwn(s.Pass) || !strings.HasPrefix(calleeName(s.Pass, call), "(*"+rootPackage+".") {
 		return
 	}
