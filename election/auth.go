@@ -112,12 +112,16 @@ func (a *authenticator) logIn(ctx context.Context, l *login, doublings int) {
 	switch cause := rpctypes.Error(err); {
 	case err == nil:
 		l.token = resp.GetToken()
+	// etcd needs no token now. The placeholder makes it demand a login once it does.
 	case errors.Is(cause, rpctypes.ErrAuthNotEnabled):
 		l.token = placeholderToken
+	// The client that started the login was closed. That is no failure, and needs no backoff.
 	case errors.Is(ctx.Err(), context.Canceled):
 		l.err = errLoginAbandoned
 		a.login = nil
 		return
+	// etcd has refused the login, as for a wrong password. Each check of a password is expensive,
+	// so wait longer than after a timeout or a lost connection, which the default case handles.
 	case isRejected(cause):
 		l.err = err
 		l.retryAt = time.Now().Add(backoff.Jitter(loginBackoff << doublings))
@@ -125,6 +129,7 @@ func (a *authenticator) logIn(ctx context.Context, l *login, doublings int) {
 		l.err = err
 		l.retryAt = time.Now().Add(backoff.Jitter(hedgeDelay << doublings))
 	}
+	// A failed login stays in a.login, so that callers share its error until retryAt.
 	a.failures++
 	if l.err == nil {
 		a.token = l.token

@@ -132,7 +132,9 @@ func hedge[T any](
 				latency.observe(r.took)
 				return r.resp, counts, r.err
 			}
-			if r.abandoned { // wait for another attempt
+			// This attempt has only reached its own time limit, which is not a failure of the
+			// request. Wait for another one, which the timer starts if none is in flight.
+			if r.abandoned {
 				continue
 			}
 

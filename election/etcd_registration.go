@@ -191,11 +191,13 @@ func (r *registration) run(ctx context.Context, l *lease) {
 func (r *registration) reregister(ctx context.Context) *lease {
 	for delays := retryDelays(); ; awaitRetry(ctx, delays) {
 		attempt, cancel := context.WithTimeout(ctx, 2*r.e.ttl) // for three requests in sequence
-		l, err := r.e.publish(attempt, r.replica, Member{})
+		l, err := r.e.publish(attempt, r.replica, Member{})    // displace no other process
 		cancel()
 		if err == nil {
 			r.mu.Lock()
 			r.lease = l.id
+			// Revisions go back if etcd is restored from a backup. Keep the highest, by which
+			// loseIfNameTaken tells a restored key from that of a newer process.
 			r.newest = max(r.newest, l.rev)
 			r.mu.Unlock()
 			return l

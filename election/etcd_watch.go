@@ -37,6 +37,8 @@ type watcher struct {
 
 // run lists and watches until ctx ends. It blocks on etcd only.
 func (w *watcher) run(ctx context.Context) {
+	// No retry can repair an invalid group name or prefix. Such a watch sends nothing, but like any
+	// other it ends only with ctx.
 	if w.e.invalid != nil {
 		w.e.log.Error("cannot watch group", "err", w.e.invalid)
 		<-ctx.Done()
@@ -46,6 +48,8 @@ func (w *watcher) run(ctx context.Context) {
 		all, revision, err := w.list(ctx)
 		if err == nil {
 			w.send(all, revision)
+			// follow returns nil when it is time to list again. An etcd learner refuses a watch, so
+			// skipLearners tries another member at once.
 			if err = skipLearners(func() error { return w.follow(ctx, all, &revision) }); err == nil {
 				delays.Reset()
 			}
