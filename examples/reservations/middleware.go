@@ -47,6 +47,7 @@ func (t Tokens) Authenticate(ctx context.Context) (context.Context, error) {
 	}
 
 	for user, token := range t {
+		// ParseTokens gives a user without a secret the empty token, which must match no caller.
 		if token != "" && subtle.ConstantTimeCompare([]byte(sent), []byte(token)) == 1 {
 			return context.WithValue(ctx, userKey{}, user), nil
 		}
