@@ -39,6 +39,7 @@ import (
 // Outside a handler and in a read-only method, Fetch simply calls f.
 func Fetch[T any](ctx context.Context, f func(context.Context) (T, error)) (result T, err error) {
 	t := turn.FromContext(ctx)
+	// t is nil outside a handler, and a read-only method has no Effects.
 	if t == nil || t.Effects == nil {
 		return f(ctx)
 	}
