@@ -30,13 +30,16 @@ var raftSystems = []figureRow{
 	{"orders-raft-maps", "hashicorp/raft with Go maps"},
 }
 
-// postgresSystems are likewise those of the part postgres. The last serves no reads.
+// postgresSystems are likewise those of the part postgres.
 var postgresSystems = []figureRow{
 	{"orders-ordinary", "Understudy, library client"},
 	{"orders-stock", "Understudy, stock client at the primary"},
 	{"orders-postgres", "PostgreSQL, with the logic in Go"},
 	{"orders-postgres-sql", "PostgreSQL, with the logic in one statement"},
 }
+
+// postgresReaders omits the system with one statement, which leaves the stored rows stale.
+var postgresReaders = postgresSystems[:3]
 
 // ordersFigure returns the name of one of a system's figures.
 func ordersFigure(system, quantity string) string {
@@ -69,7 +72,7 @@ type ordersRun struct {
 //   - orders_write_cpu_x_postgres_sql, orders_stock_write_cpu_x_postgres_sql: The same against one
 //     statement.
 //   - orders_cpu_x_raft_memdb, orders_ordinary_cpu_x_raft_memdb: The ratios for deterministic and for
-//     ordinary handlers. orders_cpu_x_raft_maps is that of the cheaper kind.
+//     ordinary handlers. orders_ordinary_cpu_x_raft_maps is that against Go maps.
 //   - For each system, and in the part postgres for its write and its read: cpu_us per call, and its
 //     parts primary_cpu_us and backup_cpu_us; calls_per_s; primary_kb, which a call allocates; and
 //     between_windows_cpu_us, which the servers have used per call during the windows of others.
@@ -97,6 +100,9 @@ func Orders(args []string, out, errOut io.Writer) error {
 	})
 }
 
+// comparePostgres runs the part postgres. Its systems are, in order: Understudy with a library
+// client and with a stock client, PostgreSQL with the logic in Go, and PostgreSQL with the logic in
+// SQL.
 func (o *ordersRun) comparePostgres(ctx context.Context) error {
 	const calls = 1000
 	lineup, err := o.start(ctx, postgresSystems)
@@ -108,7 +114,9 @@ func (o *ordersRun) comparePostgres(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	readers := &measure.Lineup{Fleets: lineup.Fleets[:len(lineup.Fleets)-1]}
+
+	// The last system differs from the third only in its writes.
+	readers := &measure.Lineup{Fleets: lineup.Fleets[:len(postgresReaders)]}
 	reads, err := o.alternate(ctx, readers, o.windows, control.YCSBLoad{Limit: calls, Reads: 1})
 	if err != nil {
 		return err
@@ -128,6 +136,8 @@ func (o *ordersRun) comparePostgres(ctx context.Context) error {
 	return nil
 }
 
+// compareRaft runs the part raft. Its systems are, in order: Understudy with deterministic and with
+// ordinary handlers, and Raft with go-memdb and with maps.
 func (o *ordersRun) compareRaft(ctx context.Context) error {
 	all := make([]ordersSamples, len(raftSystems))
 	cpuOfRuns := make([][]float64, len(raftSystems))
@@ -152,11 +162,7 @@ func (o *ordersRun) compareRaft(ctx context.Context) error {
 	}
 	o.printRatio("orders_cpu_x_raft_memdb", cpuOfRuns[0], cpuOfRuns[2])
 	o.printRatio("orders_ordinary_cpu_x_raft_memdb", cpuOfRuns[1], cpuOfRuns[2])
-	cheaper := cpuOfRuns[1]
-	if stats.Sum(cpuOfRuns[0]) < stats.Sum(cheaper) {
-		cheaper = cpuOfRuns[0]
-	}
-	o.printRatio("orders_cpu_x_raft_maps", cheaper, cpuOfRuns[3])
+	o.printRatio("orders_ordinary_cpu_x_raft_maps", cpuOfRuns[1], cpuOfRuns[3])
 	return nil
 }
 
@@ -218,13 +224,15 @@ func (s ordersSamples) cpu() []float64 {
 	return collectFigure(s.windows, measure.FindMetric("cpu").Value)
 }
 
-// addWindow measures some calls, until the servers are idle again. It returns the checksum of the
-// replies.
+// addWindow measures one window: the calls of load, and the time until the servers are idle again.
+// It returns the checksum of the replies.
 func (s *ordersSamples) addWindow(ctx context.Context, f *fleet.Fleet, load control.YCSBLoad) (int64, error) {
 	before, err := f.Usage(ctx)
 	if err != nil {
 		return 0, err
 	}
+
+	// Count separately what the servers have used since this system's previous window.
 	for i, earlier := range s.last.Servers {
 		s.between += before.Servers[i].Since(earlier).CPU()
 	}

@@ -25,6 +25,7 @@ var sections = []section{
 	{report.ReferenceFile, "cpu", []string{"defaults"}, formatCPU},
 	{report.ReferenceFile, "throughput", []string{"defaults"}, formatThroughput},
 	{report.ReferenceFile, "ordinary", []string{"ordinary"}, formatOrdinary},
+	{report.ReferenceFile, "postgres", []string{"orders"}, formatPostgres},
 	{report.ReferenceFile, "orders", []string{"orders"}, formatOrders},
 	{report.ReferenceFile, "slow-replica", []string{"stragglers"}, formatSlowReplica},
 	{report.ReferenceFile, "quorum-cpu", []string{"stragglers"}, formatQuorumCPU},
@@ -61,6 +62,8 @@ func formatReadme(all *figures) string {
 	ms := func(name string) string { return fmt.Sprintf("%.0f ms", all.get(name)) }
 	latency := func(name string) string { return fmt.Sprintf("%.1f ms", all.get(name)) }
 	us := func(name string) string { return fmt.Sprintf("%.0f µs", all.get(name)) }
+	ratio := func(name string) string { return fmt.Sprintf("%.2f", all.get(name)) }
+	threeRuns := func(name string) string { return ratio(name+"_low") + " to " + ratio(name+"_high") }
 
 	// Raft's default timeout is long, so its pauses alone would flatter Understudy.
 	withTight := func(prefix, fault string) string {
@@ -75,9 +78,22 @@ func formatReadme(all *figures) string {
 		{"The slowest 1 % of writes, with one backup 30 ms away",
 			ms("backup_30_ms_away_p99_ms"), ms("raft_backup_30_ms_away_p99_ms")},
 		{"CPU time per call, at 800 calls/s", us("cpu_us_800_per_s"), us("baseline_cpu_us_800_per_s")},
-		{"CPU time per call of a realistic handler, with 64 callers", us("orders_cpu_us"),
-			us("orders_raft_memdb_cpu_us") + " with go-memdb, " + us("orders_raft_maps_cpu_us") + " with Go maps"},
-	})
+	}) + report.Table(append(postgresRatios(ratio),
+		[]string{"A write, against hashicorp/raft with go-memdb", threeRuns("orders_ordinary_cpu_x_raft_memdb"), "–"},
+		[]string{"A write, against hashicorp/raft with Go maps", threeRuns("orders_ordinary_cpu_x_raft_maps"), "–"}))
+}
+
+// postgresRatios returns a table of the CPU time relative to PostgreSQL. cell formats a figure.
+func postgresRatios(cell func(name string) string) [][]string {
+	row := func(title, name string) []string {
+		return []string{title, cell("orders_" + name), cell("orders_stock_" + name)}
+	}
+	return [][]string{
+		{"Our CPU time ÷ theirs, for a realistic ordinary handler", "Library client", "Stock client"},
+		row("A read, against PostgreSQL", "read_cpu_x_postgres"),
+		row("A write, against PostgreSQL", "write_cpu_x_postgres"),
+		row("A write, against PostgreSQL with all logic in one statement", "write_cpu_x_postgres_sql"),
+	}
 }
 
 // conditionsPattern matches the machine and the revision in a line that observe prints.
@@ -214,9 +230,26 @@ func formatOrdinary(all *figures) string {
 	fmt.Fprintf(&table,
 		"\nAt `Stable`, a call takes %s hops with an ordinary handler, and %s with a deterministic one.",
 		all.rounded("ordinary_hops"), all.rounded("deterministic_hops"))
+	fmt.Fprintf(&table, "\nA handler that asks another system serves %s calls/s on one key with `Fetch`, and %s without it.",
+		all.rounded("fetch_one_key_calls_per_s"), all.rounded("plain_one_key_calls_per_s"))
 	return table.String()
 }
 
+func formatPostgres(all *figures) string {
+	rows := [][]string{{"CPU per call in µs, of all processes", "Write", "Writes per second", "Read", "Reads per second"}}
+	for _, s := range postgresSystems {
+		cell := func(quantity string) string { return all.rounded(ordersFigure(s.name, quantity)) }
+		row := []string{s.title, cell("write_cpu_us"), cell("write_calls_per_s"), "–", "–"}
+		if slices.Contains(postgresReaders, s) {
+			row[3], row[4] = cell("read_cpu_us"), cell("read_calls_per_s")
+		}
+		rows = append(rows, row)
+	}
+	return report.Table(rows) + report.Table(postgresRatios(func(name string) string { return all.estimate(name, 2) }))
+}
+
+// formatOrders returns the Markdown table and the sentences that compare the benchmark orders with
+// Raft.
 func formatOrders(all *figures) string {
 	rows := [][]string{{"CPU per call in µs", "All processes", "Primary", "Each backup",
 		"Calls per second; higher is better"}}
@@ -230,7 +263,7 @@ func formatOrders(all *figures) string {
 
 	return report.Table(rows) + fmt.Sprintf(
 		"Deterministic handlers take %s times the CPU time of go-memdb, and ordinary ones %s.\n"+
-			"The cheaper kind takes %s times that of the maps.\n",
+			"Ordinary handlers take %s times that of the maps.\n",
 		all.estimate("orders_cpu_x_raft_memdb", 2), all.estimate("orders_ordinary_cpu_x_raft_memdb", 2),
-		all.estimate("orders_cpu_x_raft_maps", 2))
+		all.estimate("orders_ordinary_cpu_x_raft_maps", 2))
 }
