@@ -16,14 +16,14 @@ import (
 // An Option configures [New], [Main] and [Run].
 type Option func(*hiddenOptions)
 
-// hiddenOptions keeps the fields of options, which lead to many generic types, out of the signature
-// of Main, for the reason given at the type buffer of package tables. An interface with methods
-// would name those types again.
+// hiddenOptions keeps the type options out of the signature of Main. Its fields lead to many
+// generic types, whose methods Go would compile again in every package that can reach them,
+// including a user's main package. An interface with methods would name those types again.
 type hiddenOptions struct {
 	options any // an *options
 }
 
-// newOption returns an Option that calls set.
+// newOption returns an Option that calls set with the *options that a hiddenOptions holds.
 func newOption(set func(*options)) Option {
 	return func(h *hiddenOptions) { set(h.options.(*options)) }
 }

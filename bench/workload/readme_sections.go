@@ -230,13 +230,15 @@ func formatOrdinary(all *figures) string {
 	fmt.Fprintf(&table,
 		"\nAt `Stable`, a call takes %s hops with an ordinary handler, and %s with a deterministic one.",
 		all.rounded("ordinary_hops"), all.rounded("deterministic_hops"))
-	fmt.Fprintf(&table, "\nA handler that asks another system serves %s calls/s on one key with `Fetch`, and %s without it.",
+	fmt.Fprintf(&table,
+		"\nA handler that asks another system serves %s calls/s on one key with `Fetch`, and %s without it.",
 		all.rounded("fetch_one_key_calls_per_s"), all.rounded("plain_one_key_calls_per_s"))
 	return table.String()
 }
 
 func formatPostgres(all *figures) string {
-	rows := [][]string{{"CPU per call in µs, of all processes", "Write", "Writes per second", "Read", "Reads per second"}}
+	rows := [][]string{{"All processes", "CPU per write in µs", "Writes per second; higher is better",
+		"CPU per read in µs", "Reads per second"}}
 	for _, s := range postgresSystems {
 		cell := func(quantity string) string { return all.rounded(ordersFigure(s.name, quantity)) }
 		row := []string{s.title, cell("write_cpu_us"), cell("write_calls_per_s"), "–", "–"}

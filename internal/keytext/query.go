@@ -156,6 +156,9 @@ func (q *Query) CanMean(key string) bool {
 
 // Overlaps reports whether key is at, above or below one of the text's meanings.
 func (q *Query) Overlaps(key string) bool {
+	// Follow only key and its ancestors, because the meanings double with each slash. That omits
+	// deeper meanings below key, but one suffices, and Meanings also reads the whole rest of the
+	// text as a single name directly below key.
 	meanings := q.Meanings(func(parent string) bool { return slot.Covers(parent, key) })
 	return slices.ContainsFunc(meanings, func(m string) bool { return slot.Covers(m, key) || slot.Covers(key, m) })
 }
