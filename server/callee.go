@@ -159,7 +159,11 @@ func (c Config) connectCallee(callee *Callee, o *options, dial dialFunc) (*grpc.
 	}
 
 	service := c.serviceOf(callee, o)
+
+	// Reject a call without a handler's context, because every replica would send it.
 	opts := []client.Option{client.WithTransportOptions(transport.WithHandlerCallsOnly())}
+
+	// Pass on the connector of WithKubernetes, without which dial would reject -kubernetes.
 	if o.kubernetes != nil {
 		opts = append(opts, client.WithKubernetes(o.kubernetes))
 	}

@@ -78,6 +78,8 @@ func parseFlags(service string, err error) Config {
 	}
 
 	c := Config{Service: service, commandLine: line}
+
+	// Parse declares the server's flags, and sets them from the environment and then from args.
 	line.err = errors.Join(err, c.Parse(flag.CommandLine, args))
 	if flag.NArg() > 0 {
 		// The flags after the argument were not parsed, so further checks would miss them.
@@ -93,7 +95,8 @@ func (c Config) isExport() bool { return c.commandLine != nil && c.commandLine.e
 // withUsageHint extends the error of an invalid configuration. It lists the environment variables
 // that set flags, and points to -help.
 func withUsageHint(err error) error {
-	// The problems name flags, which the user may never have passed.
+	// The problems name flags, which the user may never have passed. A scratch FlagSet supplies the
+	// names of the server's flags, and so of their variables.
 	own := new(flag.FlagSet)
 	new(Config).declare(own)
 	if names := settings.SetVariables(own); len(names) > 0 {
@@ -117,6 +120,7 @@ func withUsageHint(err error) error {
 // writes the state at a point of the archive to a snapshot file, and returns; see
 // docs/runbooks/bad-call.md.
 func Main(service string, kind replica.Kind, register func(grpc.ServiceRegistrar), opts ...Option) {
+	// Declare -log-level, and take its default from its environment variable.
 	level := slog.LevelInfo
 	levelErr := settings.FromEnvironment(declareProcess(flag.CommandLine, &level))
 	c := parseFlags(service, levelErr)
@@ -141,6 +145,9 @@ func Main(service string, kind replica.Kind, register func(grpc.ServiceRegistrar
 	defer restoreSignals()
 	context.AfterFunc(ctx, restoreSignals) // so that a second signal ends the process
 
+	// A person reads the error of an invalid configuration or of an export, so it is plain text.
+	// Other failures go to the log, which is written in the background and must be flushed. Clip
+	// keeps append from writing to the caller's slice.
 	switch err := Run(ctx, c, kind, register, append(slices.Clip(opts), WithProcessTuning())...); {
 	case err == nil:
 		log.Flush(logFlushTimeout)

@@ -74,11 +74,13 @@ func (x *exportCommand) run(
 	ctx context.Context, c Config, kind replica.Kind, register func(grpc.ServiceRegistrar), o options,
 ) error {
 	// The handlers need their callees to be connected, but a replay takes the results of their
-	// calls from the log.
+	// calls from the log. The connections of dialOffline therefore reach no group.
 	disconnect, err := c.connectCallees(&o, dialOffline)
 	defer disconnect()
 	o.problems.AddIf(err != nil, "%w", err)
 
+	// source has the archive's store, and the options with which the replicas run the handlers.
+	// Report all problems with the settings together.
 	source, p := c.openSource(kind, o)
 	p.AddIf(x.out == "", "no file is configured; set -out")
 	p.AddIf(x.point.Before != 0 && !x.point.Time.IsZero(), "-before contradicts -at; remove either")
@@ -89,6 +91,7 @@ func (x *exportCommand) run(
 		source.options = append(source.options, mirror.IgnoreMoves())
 	}
 
+	// WriteFile replaces the file atomically, so a failed export leaves an earlier one intact.
 	var exported archive.Exported
 	err = durable.WriteFile(x.out, func(file *os.File) (err error) {
 		exported, err = mirror.Export(ctx, file, source.store, x.timeline, x.point, c.Service, kind, register,
@@ -96,13 +99,16 @@ func (x *exportCommand) run(
 		return err
 	})
 	if err != nil {
-		return withRemedy(err)
+		return withRemedy(err) // names the flag that resolves the error, if there is one
 	}
 
+	// o.banner is the command's standard output. The execution began at a checkpoint (Base).
 	fmt.Fprintf(o.banner, "wrote %s with the state after entry %d (%s)\n", x.out, exported.Last.Entry,
 		timetext.Format(exported.Last.Time))
 	fmt.Fprintf(o.banner, "executed %d entries, of which %d had no checksum; a restore needs %v\n",
 		exported.Last.Entry-exported.Base.Entry, exported.Unverified, exported.Release)
+
+	// Warn if the last entry is much older than -at, because the archive may lack later ones.
 	if warning := exported.DistanceWarning(x.point.Time); warning != "" {
 		fmt.Fprintln(os.Stderr, warning)
 	}

@@ -33,7 +33,10 @@ func WithProcessTuning() Option { return newOption(func(o *options) { o.tunesPro
 // default limits derive from the memory limit. And the process memory-holder must not inherit the
 // replica's ports and journal, or it would keep them open after a crash.
 func (c Config) tuneProcess() {
-	limitMemory()
+	limitMemory() // sets GOMEMLIMIT, and the headroom of a small heap
+
+	// The holder only lets backups notice a crash sooner. A mirror and an export have no backups,
+	// and development mode needs no fast failover.
 	if isProductionReplica := c.isReplica() && !c.Dev; isProductionReplica {
 		startHolder()
 	}

@@ -28,7 +28,8 @@ func (n *Node) openReplica() error {
 	o := n.options
 	kind := n.kind
 
-	// Every check runs, so that the user need not start the replica once for each mistake.
+	// Every check runs, so that the user need not start the replica once for each mistake. location
+	// tells where the group's record is: in etcd, or in another store.
 	creds, credsErr := c.loadCredentials()
 	location, locationErr := settings.Common(c.Config).Locate(c.Service, o.kubernetes)
 	archiving, archiveErr := c.parseArchive(o)
@@ -40,24 +41,30 @@ func (n *Node) openReplica() error {
 	// Connect to the services that the handlers call. This follows the checks, because each
 	// connection uses the same settings, and would report their problems again.
 	dial := c.Dial
-	if o.dial != nil {
+	if o.dial != nil { // only in a standalone replica, whose in-memory store has no other service
 		dial = o.dial
 	}
 	disconnect, err := c.connectCallees(&o, dial)
 	n.onRelease(disconnect)
-	if err == nil && len(o.callees) > 0 { // replica.New checks the options of their connections
+
+	// connectCallees has added the connections to o.replica, so let replica.New check them too. If
+	// the service calls itself, checkOwnCallees verifies that it accepts its own certificate.
+	if err == nil && len(o.callees) > 0 {
 		err = errors.Join(c.checkOwnCallees(&o), c.checkReplica(kind, o, location, true))
 	}
 	if err != nil {
 		return fmt.Errorf("%w:\n%w", errInvalidConfig, err)
 	}
 
+	// The monitor holds the health server, the Prometheus registry, and the observer that turns the
+	// replica's status and failovers into metrics.
 	m, err := newMonitor()
 	if err != nil {
 		return err
 	}
 
-	// The ports open before the journal, which can take longer than a liveness probe waits.
+	// The ports open before the journal, which can take longer than a liveness probe waits. The
+	// guard refuses connections that would take the last file descriptors, which the journal needs.
 	files := newFileGuard()
 	lis, err := c.listen(files)
 	n.onRelease(lis.close)
@@ -68,12 +75,14 @@ func (n *Node) openReplica() error {
 	// Later options override earlier ones: first the defaults, then the program's, then the
 	// settings.
 	opts := append(c.defaultReplicaOptions(location), o.replica...)
-	acceptPeers := c.acceptPeers(creds, location.Certificates, &o)
+	acceptPeers := c.acceptPeers(creds, location.Certificates, &o) // also reports failed reloads of TLS files
 	opts = append(opts, replica.WithPeerListener(lis.peers, creds.dialPeers, acceptPeers),
 		replica.WithHealthServer(m.health), replica.WithFailoverHook(m.observer.Failover))
 	opts = append(opts, c.replicaOptions(location, lis.clients.Addr().String())...)
 
 	// Without client certificates, only the program can keep strangers from opening sessions.
+	// Sessions bypass its interceptors, so make Serve refuse a server that relies on those alone,
+	// unless the program has accepted that with WithoutSessionAuth.
 	if c.admitsStrangers() && !o.allowsOpenSessions {
 		opts = append(opts, replica.WithRequiredSessionAuth())
 	} else {
@@ -97,7 +106,7 @@ func (n *Node) openReplica() error {
 	if err := m.observer.Replica(r); err != nil {
 		return err
 	}
-	files.register(m.registry, r.Status().Group)
+	files.register(m.registry, r.Status().Group) // exports the number of refused connections
 
 	// A program with an archive and a sink (the database of WithMirror) is meant to have a mirror.
 	// Export the position that the mirror should reach as a metric.
@@ -127,6 +136,8 @@ func (n *Node) serveReplica(ctx context.Context, s *grpc.Server) error {
 	for _, hook := range n.options.hooks {
 		hook(n.replica, s)
 	}
+
+	// Serve /metrics and /readyz in the background, until the replica has stopped.
 	if n.listeners.monitoring != nil {
 		defer serveHTTP(n.listeners.monitoring, n.monitor.handler(n.replica)).Close()
 	}
@@ -146,29 +157,40 @@ func (c Config) checkReplica(kind replica.Kind, o options, location settings.Loc
 		location = settings.Location{Target: "/unknown", Store: memory.NewStore()}
 	}
 
-	const anyListener = "127.0.0.1:1"
+	const anyListener = "127.0.0.1:1" // stands for the client port, which is not open
 	ctx := context.Background()
 	opts := slices.Concat(c.defaultReplicaOptions(location), o.replica, c.replicaOptions(location, anyListener))
-	if c.Journal != "" && !c.Dev { // some options need a synced journal
+
+	// Some options need a synced journal, which emptyJournal claims to be. With -dev, another check
+	// rejects -journal.
+	if c.Journal != "" && !c.Dev {
 		opts = append(opts, replica.WithJournal(new(emptyJournal)))
 	}
 	r, err := replica.New(ctx, "etcd://"+location.Target, kind, opts...)
 	if err != nil {
 		return err
 	}
-	return r.Stop(ctx)
+	return r.Stop(ctx) // before Serve, this only frees the replica's resources
 }
 
 // defaultReplicaOptions returns the options that precede those of [WithReplicaOptions].
 func (c Config) defaultReplicaOptions(location settings.Location) []replica.Option {
+	// Accept plain gRPC clients too, identify each caller by its verified certificate, and keep the
+	// replicas of other services off the peer port (peerRole).
 	opts := []replica.Option{
 		replica.WithStockClients(),
 		replica.WithPrincipal(principal.OfCertificate),
 		replica.WithPeerRoles(c.peerRole),
 	}
-	if location.Store == nil { // makes New reject replica.WithStore, which would override -etcd
+
+	// A nil Store means etcd. The arguments are the defaults, plaintext and no user, so the option
+	// only makes New reject a program's replica.WithStore, which would override -etcd.
+	if location.Store == nil {
 		opts = append(opts, replica.WithEtcd(nil, "", ""))
 	}
+
+	// A replica that other machines can reach refuses to run without a journal, unless an option
+	// has chosen memory.
 	if c.InMemory {
 		opts = append(opts, replica.WithJournal(new(journal.Memory)))
 	}
@@ -207,6 +229,8 @@ func (c Config) replicaOptions(location settings.Location, clients string) (opts
 // serve serves until ctx is done. It then calls Stop, whose deadline lets running calls finish.
 func (c Config) serve(ctx context.Context, r *replica.Replica, s *grpc.Server, lis net.Listener) error {
 	served := make(chan error, 1)
+
+	// The end of ctx must not stop Serve, because that stop would have no StopTimeout.
 	go func() { served <- r.Serve(context.WithoutCancel(ctx), s, lis) }()
 	select {
 	case err := <-served:
@@ -235,6 +259,8 @@ type listeners struct{ clients, peers, monitoring net.Listener }
 func (c Config) listen(files *fileGuard) (l listeners, _ error) {
 	var p settings.Problems
 	open := func(flag, addr string, port port) net.Listener {
+		// files makes the listener refuse connections when file descriptors run low. port selects
+		// its share of the reserved ones, and labels its metric.
 		lis, err := files.listen(addr, port)
 		p.AddIf(err != nil, "%w; change %s", err, flag)
 		return lis

@@ -42,7 +42,7 @@ func (n *Node) makeStandalone() {
 	o.problems.AddIf(c.Shard != "",
 		"-shard needs a store that other processes can reach; remove it, or run understudyctl dev and set -etcd")
 
-	outside := *c
+	outside := *c // the configuration without the new store
 	store := memory.NewStore()
 	c.Store = store
 	c.Seeds = "" // they are only for Dial
@@ -56,10 +56,13 @@ func (n *Node) makeStandalone() {
 	}
 
 	// The program's options are written for production. With them the replica may wait for backups
-	// or for understudyctl create, and neither can reach this store.
+	// or for understudyctl create, and neither can reach this store. So let it serve alone, and
+	// allow the group's creation, as that command would.
 	o.replica = append(o.replica, replica.WithMinInSync(1))
 	_ = store.Open(c.Service, election.Config{}).AllowCreate(n.closing) // openReplica reports an invalid name
 
+	// A start hook must not block, so a goroutine waits until the replica is ready. It takes the
+	// address from the replica's registration, which has the actual port.
 	var printing sync.WaitGroup
 	n.onRelease(printing.Wait)
 	o.hooks = append(o.hooks, func(r *replica.Replica, s *grpc.Server) {

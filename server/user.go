@@ -77,6 +77,8 @@ func newSessionCheck(
 			return nil
 		}
 
+		// public is the status without the text of any error that wraps it. The code OK would turn
+		// the failure into a success, so it counts as Unknown.
 		code := codes.Unknown
 		public, isStatus := errors.AsType[statusError](err)
 		if isStatus && status.Code(public) != codes.OK {
@@ -86,6 +88,8 @@ func newSessionCheck(
 			return public
 		}
 
+		// Any stranger can cause this record, so limit its rate and its size. The first argument is
+		// the limiter's clock.
 		log.RateLimited(time.Since(began), slog.LevelWarn,
 			"cannot authenticate a caller; repair the cause, or return Unauthenticated for bad credentials",
 			"err", logs.Truncate(err.Error()))

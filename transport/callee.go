@@ -144,6 +144,8 @@ func (to *callee) Connect(ctx context.Context) (sharded bool, err error) {
 // A call without keys has no slot. It goes to the group that was stored with it, or else to the one
 // that the connection's target names (home).
 func (to *callee) RouteOneWay(call *pb.OneWayCall) turn.Route {
+	// The outbox is the replicated queue of the handlers' one-way calls. It stores no call options,
+	// so newDestination gets none.
 	r := &outboxRoute{c: to.c.serviceConn, keylessGroup: cmp.Or(call.GetGroup(), to.c.home.name),
 		destination: newDestination(call.GetMethod(), nil)}
 	r.message = call.GetMessage()

@@ -133,10 +133,12 @@ func (r *request) HandleReply(reply *pb.Reply, h *wire.Header) (f client.Failure
 func (r *request) unpack(err error) (end error) {
 	a := r.muxReply
 	maxSize := r.limits.receive
-	defer func() { r.stats.end(a, r.response, end) }()
+	defer func() { r.stats.end(a, r.response, end) }() // notifies gRPC's stats handlers, if any
 	if a == nil {
 		return err
 	}
+
+	// As in gRPC, a call that has failed has a header and a trailer too.
 	for _, o := range r.opts {
 		switch o := o.(type) {
 		case grpc.HeaderCallOption:
@@ -151,11 +153,14 @@ func (r *request) unpack(err error) (end error) {
 	if size := len(a.GetMessage()); size > maxSize {
 		return statusReplyTooLarge(fmt.Sprintf("grpc: received message larger than max (%d vs. %d)", size, maxSize))
 	}
-	m := messageOf(r.response)
+	m := messageOf(r.response) // nil unless the response is a protobuf message
 	if m == nil {
 		return statusUnmarshal(errors.New("the destination is not a protobuf message"))
 	}
-	if raw, ok := m.(*wire.Raw); ok { // an entry replica only passes the reply on, and needs no copy
+
+	// A wire.Raw holds a message's encoded bytes. An entry replica, which forwards the call of a
+	// plain gRPC client, uses one, because it only passes the reply on and needs no copy.
+	if raw, ok := m.(*wire.Raw); ok {
 		raw.Init(a.GetMessage())
 		return nil
 	}
@@ -175,6 +180,7 @@ func (r *request) headerOf(reply *pb.Reply) metadata.MD {
 		return nil
 	}
 
+	// gRPC adds the content type to every header, but a multiplexed reply does not carry it.
 	md := wire.MetadataFromProto(reply.GetHeader())
 	if hasSucceeded := len(reply.GetStatus()) == 0; r.forwarded && hasSucceeded {
 		return md // the entry replica would only remove the content type again

@@ -80,7 +80,7 @@ func (g *groupCall) Plan(ctx context.Context, info turn.EffectInfo) (p turn.Plan
 	}
 	c.startGroups() // reads the groups' IDs, for the cycle check
 
-	// The method's options name the key that selects the shard.
+	// The method's options name the key that selects the shard. An unreplicated method has none.
 	lacksOptions := c.isSharded() && !c.cfg.isUnreplicated(g.method) && !c.hasMethodOptions()
 	if lacksOptions && !g.isRoutedLater() {
 		if err := g.whenConnected(ctx, c.awaitMethods); err != nil {
@@ -88,6 +88,7 @@ func (g *groupCall) Plan(ctx context.Context, info turn.EffectInfo) (p turn.Plan
 		}
 	}
 
+	// final is false if o comes from this program's descriptor, and the callee may yet differ.
 	switch o, final := g.to.methodOptions(g.method); {
 	case c.cfg.isUnreplicated(g.method): // it is not deduplicated, so it needs no ticket
 		// An ordinary handler's run may be discarded and repeated, and would then write twice.
@@ -103,8 +104,10 @@ func (g *groupCall) Plan(ctx context.Context, info turn.EffectInfo) (p turn.Plan
 		// cycle check; the primary plans again once it has a session.
 		return turn.Plan{Tentative: true}, nil
 	default:
-		p.NeedsTicket = true
+		p.NeedsTicket = true // a write, which a new primary may send again
 	}
+
+	// Check for a cycle. The chain lists the calls that wait for this handler, and then this one.
 	return p, c.checkChain(newChain(g.ctx, info.ID, g.to), g.method)
 }
 
@@ -116,6 +119,8 @@ func (g *groupCall) isRoutedLater() bool {
 	if !wire.OneWay(g.method) || scopeOf(g.opts) != "" || g.to.c.hasMethodOptions() {
 		return false
 	}
+
+	// The nils select the key in the descriptor, and a unary method.
 	o, err := options.ResolveKey(g.method, nil, nil)
 	return err == nil && o.IsKeyed()
 }
@@ -218,6 +223,8 @@ func (g *groupCall) whenConnected(ctx context.Context, f func(context.Context) e
 
 // toOneWay validates the call and encodes it for the outbox.
 func (g *groupCall) toOneWay(ctx context.Context, id string) (*pb.OneWayCall, error) {
+	// Apply the send limit of the call options and the service config. A one-way call has no reply,
+	// so its receive limit is nil.
 	r := request{Request: client.Request{Method: g.method}, message: g.req, opts: g.opts}
 	if err := r.encode(limitsOf(g.opts, g.to.conn.GetMethodConfig(g.method).MaxReqSize, nil)); err != nil {
 		return nil, err
@@ -242,6 +249,8 @@ func (g *groupCall) toOneWay(ctx context.Context, id string) (*pb.OneWayCall, er
 	md = metadata.Join(md)
 	delete(md, wire.ChainKey) // no handler waits for the call
 	md.Set(wire.MessageKey, id)
+
+	// Reject metadata that gRPC or a checkpoint cannot encode, while the handler can get the error.
 	if err := turn.CheckMetadata(md); err != nil {
 		return nil, err
 	}

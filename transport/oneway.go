@@ -145,6 +145,8 @@ func (c *serviceConn) invokeOneWay(
 // sent. A group's session opens only after markCalled. The wait may also reveal that the service is
 // sharded, so the session of the call's shard is then awaited too.
 func (c *serviceConn) prepareOneWay(ctx context.Context, call *client.OneWay, r *request) error {
+	// c.home is the only group of an unsharded service. c.unsharded.replaced is closed when a shard
+	// map arrives, which ends the wait.
 	if !c.isSharded() {
 		c.home.markCalled()
 		c.home.client.AwaitFirstSession(ctx, c.unsharded.replaced)
@@ -152,6 +154,10 @@ func (c *serviceConn) prepareOneWay(ctx context.Context, call *client.OneWay, r 
 			return nil
 		}
 	}
+
+	// Find the slot of the call's key (resolve), and the group that owns it (locate). needsLane
+	// makes resolve wait for the key that the groups declare, because a guess could select the
+	// wrong lane.
 	limited, stop := c.withDefaultTimeout(ctx)
 	defer stop()
 	d := newDestination(r.Method, r.opts)
@@ -168,7 +174,7 @@ func (c *serviceConn) prepareOneWay(ctx context.Context, call *client.OneWay, r 
 	call.Lane = d.slot
 	call.Exclusive = d.slot == slotUnknown // it may belong to any lane
 	g.markCalled()
-	g.client.AwaitFirstSession(ctx, nil)
+	g.client.AwaitFirstSession(ctx, nil) // nil: no channel ends this wait early
 	return nil
 }
 

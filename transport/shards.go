@@ -88,14 +88,14 @@ func Groups(ctx context.Context, conn *grpc.ClientConn) ([]string, error) {
 	found, ok := serviceConns.Load(conn)
 	if conn.GetState() == connectivity.Shutdown {
 		return nil, statusClosing()
-	} else if !ok {
+	} else if !ok { // conn was not dialed with this package's resolver
 		return nil, statusMisused(route.ErrNoResolver)
 	}
 
 	c := found.(*serviceConn)
 	ctx, stop := c.withDefaultTimeout(ctx)
 	defer stop()
-	if err := c.connect(ctx, conn); err != nil {
+	if err := c.connect(ctx, conn); err != nil { // waits for the first list of replicas
 		return nil, err
 	}
 

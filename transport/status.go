@@ -39,6 +39,7 @@ func statusMisused(err error) error {
 // statusRejected returns the status for the calls of a client whose session every replica rejects
 // for the given reason.
 func statusRejected(reason error) error {
+	// The client's own errors, such as a protocol mismatch, have a kind instead of a status code.
 	if e := new(client.Error); errors.As(reason, &e) {
 		reason = status.Error(codeOf[e.Kind], e.Error())
 	}

@@ -174,11 +174,14 @@ func isOmitted(err error) bool {
 
 // decode applies the receive limit to a message, and unmarshals it into v.
 func (s *streamingCall) decode(message []byte, v any) error {
+	// gRPC applies the limit both before and after it decompresses, so take the larger size.
 	size := wire.ReceivedSize(message, s.recvCompressor, s.limits.receive)
-	if size > s.limits.receive { // a primary may ignore the limit that the attempt has declared
+
+	// Each attempt to open the stream tells the primary this limit, but it may ignore that.
+	if size > s.limits.receive {
 		return s.statusOversized(size)
 	}
-	m := messageOf(v)
+	m := messageOf(v) // nil unless v is a protobuf message
 	if m == nil {
 		return statusUnmarshal(errors.New("the destination is not a protobuf message"))
 	}
