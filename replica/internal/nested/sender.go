@@ -111,7 +111,8 @@ func (c *Caller) Lead(ctx context.Context, cfg Config) *Sender {
 type interruptedError struct{ error }
 
 // Call makes the nested call e, which a handler started while executing entry step. The caller must
-// log the result, unless there is an error, which means that ctx or the epoch has ended.
+// log the result, unless there is an error, which means that ctx or the epoch has ended. id
+// identifies the call across primaries.
 func (s *Sender) Call(
 	ctx context.Context, id CallID, step orderstate.OrderNum, e *turn.Effect, info turn.EffectInfo,
 ) (turn.EffectResult, error) {
@@ -131,8 +132,9 @@ func (s *Sender) Call(
 		return s.withhold(id, e, "err", err), nil
 	}
 
+	// Any other error becomes the result that the handler sees.
 	res.Err = err
-	res.NoEffect = true // no ticket of the call can be executed
+	res.NoEffect = true // s.call guarantees that no attempt was or will be executed
 	return res, nil
 }
 
@@ -230,6 +232,8 @@ func (s *Sender) sendTicketed(
 				return s.withhold(id, e), nil
 			}
 
+			// Find the group that now owns the call's slot, and log a ticket in a session with it.
+			// issue calls open if it needs a new session.
 			to, _, err := way.Locate(ctx)
 			if err == nil {
 				g, err = s.issue(route{callee: to}, open, id)
@@ -251,7 +255,7 @@ func (s *Sender) sendTicketed(
 		// A moving slot may redirect a call many times. The route limits that by time, so it uses
 		// up no attempt.
 		if res.Moved {
-			way.Redirect(res)
+			way.Redirect(res) // the group no longer owns the slot, so the next Locate looks again
 		} else {
 			attempts++
 		}

@@ -28,6 +28,7 @@ func (e electionResult) isHandover() bool { return e.View.FirstOrderNum != 0 }
 // event returns the entry for the group's timeline that describes an election: a reattachment, a
 // restart, a failover or a handover. e.View is the group's record after the election, and e.Former
 // the primary before it. e.reason says why that primary was suspected; see describeLoss.
+// succeedsSlowPrimary is set if this replica saw the former primary as slow when that handed over.
 func (e electionResult) event(succeedsSlowPrimary bool) *pb.Event {
 	// A primary succeeds itself only after understudyctl reattach, to hold back the pending work.
 	if e.Former == e.View.Primary {

@@ -167,6 +167,10 @@ func (r *reattachment) poll(ctx context.Context, generation int64) (previous int
 	if previous, err = in.m.Fence(ctx, generation); err != nil {
 		return 0, err
 	}
+
+	// Ask every other replica that either record lists for its epoch, which also fences it. view is
+	// the last record that this replica has accepted, and Step is the timeout of a request to a
+	// peer.
 	view := in.m.View()
 	q := in.versionQuery(in.m.Timeouts().Step())
 	q.Request.FenceGeneration = generation
@@ -197,11 +201,14 @@ func (r *reattachment) poll(ctx context.Context, generation int64) (previous int
 	}
 
 	// Any one member that is not fenced could become a second primary through the old store.
+	// Confirms holds if m has responded, or a new process has its address and m had no journal.
 	for _, m := range members {
 		if m != in.self && !slices.Contains(r.without, m.Name) && !responses.Confirms(m) {
 			return 0, fmt.Errorf("no confirmation of the epoch from %v; reconnect it, or stop it and pass --without", m)
 		}
 	}
+
+	// Last, check that the claim may overwrite what the new store holds.
 	return previous, in.n.store.CheckClaim(r.stale, r.claim)
 }
 

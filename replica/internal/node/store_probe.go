@@ -37,7 +37,7 @@ func probeWrites(ctx context.Context, store writeProber) (ok bool, refusal error
 	if refusal != nil {
 		ok, refusal = attempt()
 	}
-	return ok && ctx.Err() == nil, refusal
+	return ok && ctx.Err() == nil, refusal // a write that ctx has interrupted is no refusal
 }
 
 // A dueProbe is the next probe of the store, which may be requested early.
@@ -57,8 +57,9 @@ func (in *incarnation) writeProbeLoop() {
 	// failure, probe it often, but not on request, or each status would be slow throughout an
 	// outage.
 	isWritable := in.probeWhenDue(store, minWriteProbeInterval)
-	for in.pause(minWriteProbeInterval) == nil {
+	for in.pause(minWriteProbeInterval) == nil { // sleeps, and fails once the incarnation has ended
 		if isWritable {
+			// The pause above has used up a part of the interval, and no request can shorten it.
 			isWritable = in.probeWhenDue(store, writeProbeInterval-minWriteProbeInterval)
 		} else {
 			isWritable = in.probeStore(store)
@@ -93,11 +94,11 @@ func (in *incarnation) probeStore(store writeProber) (isWritable bool) {
 // briefly for the result, so that an operator does not restart a replica on an outdated one.
 func (n *Node) RefreshWriteProbe(ctx context.Context) {
 	in := n.current()
-	if in == nil {
+	if in == nil { // the replica has not started to join a group
 		return
 	}
 	probe := in.dueProbe.Load()
-	if probe == nil {
+	if probe == nil { // set only while probeWhenDue runs
 		return
 	}
 

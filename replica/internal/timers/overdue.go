@@ -30,7 +30,7 @@ func (o *Overdue) Apply(c tables.Change) {
 // Count returns the number of timers that are due at nowUs, or were at an earlier call. It visits
 // each timer only once.
 func (o *Overdue) Count(nowUs int64) int {
-	for firstDueUs(o.future) <= nowUs {
+	for firstDueUs(o.future) <= nowUs { // MaxInt64 if o.future is empty
 		o.future.PopMin()
 		o.due++
 	}

@@ -42,7 +42,7 @@ func (m *State) adoptProtocol(protocol uint32) {
 	// reconnection has no mark.
 	if earlier < format.RecordProtocol && protocol >= format.RecordProtocol {
 		for cs := range m.clients.attached {
-			if cs.bound {
+			if cs.bound { // the stream has had its Welcome; any other will get the new version
 				cs.out.cancel(errNewProtocol)
 			}
 		}

@@ -54,6 +54,8 @@ func newCommand(req *pb.DeadLettersRequest, rows *tables.DB) (*command, error) {
 		return nil, status.Errorf(codes.InvalidArgument,
 			"understudy: unknown action on dead letters: %v", req.GetAction())
 	}
+
+	// The request calls work "inherited" if a restored group has it from the lost one.
 	c := &command{action: a, rows: rows, key: string(req.GetKey()), isForAdoption: req.GetInherited()}
 
 	// The operator may name a table of timers or of calls, or else one timer or task.
@@ -96,7 +98,7 @@ func (c *command) selects(row tables.Row) bool {
 	if !slot.Covers(c.key, row.Key) || !c.mayResolve(row) {
 		return false
 	}
-	if tables.IsOutboxTable(row.Table) {
+	if tables.IsOutboxTable(row.Table) { // a one-way call to another group; only dead ones are selected
 		return nested.DecodeCall(row.Value).GetDead()
 	}
 
@@ -105,6 +107,8 @@ func (c *command) selects(row tables.Row) bool {
 	if c.rows.IsCarriedTimer(row.Table, row.Key) {
 		return false
 	}
+
+	// Several timers share the table GroupTimers, so the table alone does not give the name.
 	if name, _ := tables.TimerOf(row.Table, row.Key); c.timer != "" && name != c.timer {
 		return false
 	}

@@ -27,7 +27,7 @@ func (q *Quarantine) AcceptSkip() { q.replay.isAccepted = true }
 // verify this replica. It does nothing while a mismatch is unresolved, because an operator may
 // still promote this state, and the doubts then say which work must be held back.
 func (q *Quarantine) ForgetReplay() {
-	if len(q.pending) == 0 {
+	if len(q.pending) == 0 { // the unresolved mismatches
 		q.replay = unconfirmedReplay{}
 	}
 }
@@ -37,9 +37,9 @@ func (q *Quarantine) ForgetReplay() {
 // despite a mismatch, has consented to the replay of another version's log, or has skipped a
 // handler.
 func (e Evidence) IsAccepted() bool {
-	hasMismatch := e.State != nil || e.Release != nil
+	hasMismatch := e.State != nil || e.Release != nil // against the state, or against this build
 	if hasMismatch {
-		return e.promoted
+		return e.promoted // consent or a skip does not cover a known mismatch
 	}
 	return e.replay.isAccepted
 }
@@ -49,7 +49,7 @@ func (e Evidence) IsAccepted() bool {
 // isPassive is set if it verifies the later entries with their logged checksums instead.
 func (e Evidence) AgreedUpTo(covered orderstate.OrderNum, isPassive bool) orderstate.OrderNum {
 	agreed := covered
-	if e.State != nil {
+	if e.State != nil { // the first mismatch that makes the state suspect
 		agreed = max(e.State.First, 1) - 1 // the entry before the first mismatch
 
 		// Some mismatches, such as an unknown timer, show at once. The cause may be an earlier
@@ -59,7 +59,7 @@ func (e Evidence) AgreedUpTo(covered orderstate.OrderNum, isPassive bool) orders
 		}
 	}
 
-	if k := e.replay.firstUnverified; k != 0 {
+	if k := e.replay.firstUnverified; k != 0 { // a replay that nothing has verified may have diverged unnoticed
 		agreed = min(agreed, k-1)
 	}
 	return agreed

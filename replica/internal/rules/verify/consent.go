@@ -40,7 +40,8 @@ func (q *Quarantine) Consent() (required bool) {
 	_, required = q.pending[consentKey]
 	delete(q.pending, consentKey)
 
-	// The other version may have started other tasks, so the next primary must hold those back.
+	// The other version may have started other tasks, so the next primary must hold those back. It
+	// does so if isAccepted records that an operator has accepted a replay that may differ.
 	q.replay.isAccepted = q.replay.isAccepted || required
 	return required
 }

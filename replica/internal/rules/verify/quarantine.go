@@ -121,7 +121,7 @@ func (q *Quarantine) AcceptRelease() { q.release = nil }
 func (q *Quarantine) Clear() {
 	q.pending = nil
 	q.release = nil
-	q.ForgetReplay()
+	q.ForgetReplay() // nothing is left for a primary to confirm about the replay
 }
 
 // Load adds the result of Evidence.Persistent from a journal whose checkpoint ends at the given
