@@ -20,6 +20,9 @@ import (
 // MayCarry reports whether release may join a group with the given schema record although it lacks
 // some of its tables and methods. It then carries those tables: it stores their rows without
 // declaring them. Only a release that the group has run before may do so, as in a rollback.
+//
+// A release is what one binary declares. The record is the group's replicated copy of the
+// declarations of its latest primary.
 func MayCarry(record, release *pb.Schema) bool {
 	return hasRun(record, release) && findFormerTimer(record, release) == ""
 }
@@ -27,6 +30,8 @@ func MayCarry(record, release *pb.Schema) bool {
 // findFormerTimer returns the name of a task in record that release still declares as a plain
 // timer, or "". Both use one table, so release would run its timer's handler in place of the task.
 func findFormerTimer(record, release *pb.Schema) string {
+	// A task is an outside effect that is retried. It has a table of requests under its own name,
+	// and a table of timers, which is named like that of a plain timer.
 	for _, t := range record.GetTables() {
 		name := t.GetName()
 		if HasTable(release, tables.TimerTable(name)) && HasTask(record, name) && !HasTask(release, name) {
@@ -39,6 +44,7 @@ func findFormerTimer(record, release *pb.Schema) string {
 // hasRun reports whether the group has replaced a release with the same tables, methods and
 // migrations as release.
 func hasRun(record, release *pb.Schema) bool {
+	// The record lists their fingerprints. If it has none, save the cost of the hash.
 	earlier := record.GetEarlierReleases()
 	return len(earlier) > 0 && slices.Contains(earlier, Fingerprint(release))
 }
@@ -66,6 +72,7 @@ func Fingerprint(s *pb.Schema) uint64 {
 
 	hash := sha256.New()
 	for _, name := range names {
+		// The length keeps two different lists of names from giving the same bytes.
 		_, _ = fmt.Fprintf(hash, "%d:%s", len(name), name) // a hash never fails
 	}
 	return binary.BigEndian.Uint64(hash.Sum(nil))
@@ -82,6 +89,7 @@ func Remember(record, release *pb.Schema) *pb.Schema {
 		return release
 	}
 
+	// Schemas are shared, so change a copy. Merge adds this list to the one in the record.
 	next := shallowCopy(release)
 	next.EarlierReleases = []uint64{replaced}
 	return next
@@ -90,11 +98,12 @@ func Remember(record, release *pb.Schema) *pb.Schema {
 // Carry returns release, extended by the tables of record that it does not declare, which it marks
 // as carried. For example, release 2 has added the table "audits", and release 1 becomes the
 // primary again. The record must still list "audits", because the group still stores its rows.
-// record must come from MarkRows.
+// record must come from MarkRows, which sets HasRows in each table that has rows.
 //
 // It keeps all the tables that it lacks or none, because a task or a topic consists of several, of
 // which some may be empty.
 func Carry(record, release *pb.Schema) *pb.Schema {
+	// The record is shared, so filter a copy of its list.
 	lacked := slices.DeleteFunc(slices.Clone(record.GetTables()), func(t *pb.TableSchema) bool {
 		return HasTable(release, t.GetName())
 	})
@@ -117,6 +126,7 @@ func Carry(record, release *pb.Schema) *pb.Schema {
 		}
 	}
 
+	// union sorts the tables by name, as a schema lists them.
 	next := shallowCopy(release)
 	next.Tables = union(release.GetTables(), lacked, (*pb.TableSchema).GetName)
 	return next
@@ -155,6 +165,8 @@ func AddSource(record, source *pb.Schema) *pb.Schema {
 // BeforeCarryProtocol returns a copy of release without what a group cannot store before
 // format.CarryProtocol: the types of its requests, and the layouts of its computed indexes.
 func BeforeCarryProtocol(release *pb.Schema) *pb.Schema {
+	// A protocol is a version of what a group logs and stores. Replicas that run an earlier one
+	// would drop the request types, and would take a computed index for an index of fields.
 	earlier := shallowCopy(release)
 	earlier.KeyedRequests = nil
 	earlier.IndexLayouts = slices.DeleteFunc(slices.Clone(release.GetIndexLayouts()), (*pb.IndexLayout).GetComputed)

@@ -12,6 +12,8 @@ import (
 // DescribeRequests encodes the request types of the methods that have keys, given by full method
 // name. A group stores the result, so that a release that lacks such a method can still find the
 // keys of its logged calls.
+//
+// A method's keys are the fields of its request that name the rows which a call may access.
 func DescribeRequests(requests map[string]protoreflect.MessageDescriptor) *pb.KeyedRequests {
 	if len(requests) == 0 {
 		return nil
@@ -19,12 +21,16 @@ func DescribeRequests(requests map[string]protoreflect.MessageDescriptor) *pb.Ke
 
 	described := new(pb.KeyedRequests)
 	var types []protoreflect.MessageDescriptor
+
+	// Sort the names, so that equal declarations give an equal result.
 	for _, method := range slices.Sorted(maps.Keys(requests)) {
 		request := requests[method]
 		described.Methods = append(described.Methods,
 			&pb.KeyedRequest{Method: method, Message: string(request.FullName())})
 		types = append(types, request)
 	}
+
+	// Files is an encoded FileDescriptorSet with these types, and all that they refer to.
 	described.Files = encodeTypes(types...)
 	return described
 }
@@ -33,6 +39,7 @@ func DescribeRequests(requests map[string]protoreflect.MessageDescriptor) *pb.Ke
 //
 // It ignores the types that are linked into the program, which may lack a field of a key.
 func RequestTypes(described *pb.KeyedRequests) map[string]protoreflect.MessageType {
+	// Build dynamic types from the stored FileDescriptorSet.
 	types, err := decodeTypes(described.GetFiles())
 	if err != nil {
 		return nil

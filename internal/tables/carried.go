@@ -18,6 +18,7 @@ func (s *DB) IsCarried(table string) bool {
 // task that only a newer release declares.
 func (s *DB) IsCarriedTimer(table, key string) bool {
 	// All timers with the empty key share one table, in which the timer's name is the row's key.
+	// But SetCarried names a timer by its own table, which TimerTable derives from that name.
 	if table == GroupTimers {
 		table = TimerTable(key)
 	}

@@ -39,6 +39,7 @@ type lateUse struct {
 // The first later use is reported with the handler's name, unless reporter is nil or the
 // transaction has failed.
 func (tx *Tx) Close(reporter LateUseReporter, handler string) {
+	// Lock waits for an operation of several steps. tx.mu guards the fields below.
 	tx.Lock()
 	defer tx.Unlock()
 	tx.mu.Lock()
@@ -67,7 +68,8 @@ func (tx *Tx) lockIfOpen() error {
 		return nil
 	}
 
-	// Report only the first late use, and without the mutex.
+	// Report only the first late use. Do so without the mutex, because the reporter is the caller's
+	// code. tx.err is the transaction's first failure, or nil if it is only closed.
 	err := cmp.Or(tx.err, errEnded)
 	late := tx.lateUse
 	tx.lateUse = lateUse{}
@@ -80,7 +82,8 @@ func (tx *Tx) lockIfOpen() error {
 }
 
 // End fails the transaction, without waiting for the operation in progress. Call it before you free
-// the keys of a handler that may still be running.
+// the keys (the row locks) of a handler that may still be running, so that it cannot read rows that
+// the next holder is changing.
 //
 // For a transaction from BeginRead, End is optional, but saves the next write from preserving the
 // transaction's rows.
@@ -88,13 +91,14 @@ func (tx *Tx) End() {
 	tx.mu.Lock()
 	defer tx.mu.Unlock()
 
-	// Only a read-only transaction has a view, its snapshot of the rows. Release it, so that writes
-	// need not preserve those rows.
+	// Only a read-only transaction has a view, its snapshot of the rows. suspend releases it, so
+	// that writes need not preserve those rows.
 	if tx.view != nil {
 		tx.suspend()
 
 		// A long read, such as that of a stream, replaces its snapshot (a pin) as it goes on. A
 		// scan that was never finished still holds the one that it began with, so expire them all.
+		// tx.scans counts such scans, and viewMu guards the DB's list of pins.
 		if tx.view.pin != nil && tx.scans > 0 {
 			tx.db.viewMu.Lock()
 			tx.db.expireIf(func(p *pin) bool { return p.tx == tx })

@@ -75,6 +75,8 @@ var errPanicked = errors.New("its function has panicked; see the replica's log")
 // nil if the index omits the row, because the function says so, or because the row's key has too
 // few segments. The error reports a panic, or values that are too large.
 func (c *Catalog) compute(x *index, key string, row []byte) (r result, err error) {
+	// An index sorts the rows below each key of x.Depth segments, such as "a/b" below "a" at depth
+	// 1. ancestor reports whether the row is below such a key.
 	if _, isIndexed := ancestor(key, x.Depth); !isIndexed {
 		return nil, nil
 	}
@@ -94,6 +96,8 @@ func (c *Catalog) compute(x *index, key string, row []byte) (r result, err error
 		return nil, nil
 	}
 
+	// Build the result: its kind, which is totalEntry for a sum and otherwise rowEntry, and then
+	// the values as sortable columns. The capacity is only a guess. The limit excludes the kind.
 	r = x.appendValues(append(make(result, 0, 24), byte(x.scannedKind())), values)
 	if size := len(r) - 1; size > format.MaxComputedValues {
 		return nil, fmt.Errorf("its values have %d bytes, the maximum is %d", size, format.MaxComputedValues)
@@ -115,6 +119,8 @@ func (c *Catalog) claimReport(x *index) bool {
 // cannot store a row that would make the reads of an index fail.
 func (c *Catalog) computeForPut(r Row) (rowResults, error) {
 	indexes := c.computed[r.Table]
+
+	// A nil value is a deletion, which has no results.
 	if len(indexes) == 0 || r.Value == nil {
 		return nil, nil
 	}
@@ -123,6 +129,7 @@ func (c *Catalog) computeForPut(r Row) (rowResults, error) {
 	for i, x := range indexes {
 		computed, err := c.compute(x, r.Key, r.Value)
 		if err != nil {
+			// Values that are too large are the fault of the request, but a panic is the service's.
 			code := codes.InvalidArgument
 			if errors.Is(err, errPanicked) {
 				code = codes.Internal
@@ -137,6 +144,7 @@ func (c *Catalog) computeForPut(r Row) (rowResults, error) {
 // computeForStored returns the results of a row that is committed or restored. It cannot refuse the
 // row, which another release may have accepted, so a failure becomes the row's result.
 func (c *Catalog) computeForStored(r record) rowResults {
+	// A deletion has no results, and neither has a row whose table has no computed index.
 	if r.value == nil || !c.hasComputed(r.id) {
 		return nil
 	}
@@ -147,6 +155,9 @@ func (c *Catalog) computeForStored(r record) rowResults {
 	for i, x := range indexes {
 		computed, err := c.compute(x, key, r.value)
 		if err != nil {
+			// The row gets a marker in the index, which fails the scans that cover it
+			// (checkFailures). compute has reported a panic, so this reports only values that are
+			// too large.
 			computed = result{byte(failureEntry)}
 			if c.claimReport(x) {
 				c.OnFuncFailure(FuncFailure{Index: x.Index, Key: key, Cause: err})
@@ -164,6 +175,7 @@ func (c *Catalog) computeForCommit(records []record) (all commitResults) {
 	}
 	for i, r := range records {
 		if results := c.computeForStored(r); results != nil {
+			// Allocate only now, so that a commit to other tables costs nothing.
 			if all == nil {
 				all = make(commitResults, len(records))
 			}
@@ -187,12 +199,15 @@ func (all commitResults) at(i int) rowResults {
 // checkFailures returns a status error if the function of c's index has failed for a row that the
 // scan covers. The scan would otherwise silently lack that row. The caller must hold tx.mu.
 func (tx *Tx) checkFailures(c *cursor) error {
-	// Scan the markers of failed rows. Their IDs have the scan's prefix, but for the kind.
+	// Scan the markers of failed rows. Their IDs have the scan's prefix with another kind, and then
+	// the row's key. Use a copy of the cursor, so that c stays at its start. The copy covers the
+	// whole prefix and ignores the scan's bounds, because a failed row has no values to compare.
 	prefix := bytes.Clone(c.prefix)
 	prefix[kindOffset] = byte(failureEntry)
 	failures := *c
 	failures.span = spanOf(prefix)
 
+	// advance returns an empty ID at the end. covers is false for the rows of other shards.
 	for r := tx.advance(&failures); r.id != ""; r = tx.advance(&failures) {
 		if key := string(r.id[len(prefix):]); c.covers(key) {
 			return status.Errorf(codes.Internal, "understudy: the function of the %v has failed for row %.200q; "+

@@ -8,6 +8,12 @@ import (
 	"github.com/understudy-rpc/understudy/internal/slot"
 )
 
+// This file maintains the entries of computed indexes, whose columns come from a user's function.
+// What that function returns for a row is the row's result. A sum is a computed index that keeps a
+// total for each group of rows with equal columns. An index of depth n orders the rows below each
+// key of n segments separately, so only at depth 0 does it span slots, which are the hash buckets
+// of keys that move between shards. A view is one version of all rows and entries.
+
 // An entryKind is the second byte of an entry's ID, which the index's number leaves free. An index
 // of fields has only the kind rowEntry. The prefix below is that of [index.appendPrefix].
 type entryKind byte
@@ -43,6 +49,7 @@ func (x *index) scannedKind() entryKind {
 // resultID returns the ID of the entry that stores the function's result for the row with the given
 // slot and key.
 func (x *index) resultID(s slot.ID, key string) rowID {
+	// appendNumber starts the ID with the kind and the index's number. The capacity is a guess.
 	b := x.appendNumber(make([]byte, 0, 128), resultEntry)
 	b = binary.BigEndian.AppendUint16(b, uint16(s))
 	return rowID(append(b, key...))
@@ -55,6 +62,8 @@ func (x *index) entryID(key string, r result) rowID {
 		return ""
 	}
 
+	// above is the first x.Depth segments of the key. appendPrefix writes the kind that scans
+	// visit, so replace that with the result's own, which may be failureEntry.
 	above, _ := ancestor(key, x.Depth) // the row has a result only if it is deep enough
 	b := x.appendPrefix(make([]byte, 0, 128), above)
 	b[kindOffset] = byte(r.kind())
@@ -117,6 +126,8 @@ func (c *Catalog) updateComputed(entries entryStore, r record, old []byte, resul
 	table, key := r.id.split()
 	for i, x := range c.computed[table] {
 		u := indexUpdate{index: x, entries: entries, slot: r.id.slot(), key: key, oldRow: old, newRow: r.value}
+
+		// results has an element for each index, except for a deletion, which has none.
 		if r.value == nil {
 			u.replaceResult(nil)
 		} else {
@@ -129,6 +140,7 @@ func (c *Catalog) updateComputed(entries entryStore, r record, old []byte, resul
 
 // hasComputed reports whether the table of a row has a computed index.
 func (c *Catalog) hasComputed(id rowID) bool {
+	// Most services have no such index. Save each of their writes the parsing of the ID.
 	if len(c.computed) == 0 {
 		return false
 	}
@@ -152,7 +164,8 @@ func (u *indexUpdate) replaceResult(is result) {
 	id := u.index.resultID(u.slot, u.key)
 	was := result(u.entries.get(id))
 	if bytes.Equal(was, is) {
-		// The entries stay as they are, but the watches of a scan must see the row's new value.
+		// The entries stay as they are, but the watches of a scan must see the row's new value. A
+		// watch belongs to a call that waits for a change of what it has read, and set informs it.
 		if is != nil && is.kind() == rowEntry {
 			u.set(u.index.entryID(u.key, is), u.newRow, u.oldRow)
 		}
@@ -160,6 +173,8 @@ func (u *indexUpdate) replaceResult(is result) {
 	}
 	u.set(id, is, was)
 
+	// Move the row from the entry of its old result to that of the new one. Different results lead
+	// to the same entry only in a sum, where the ID omits the amount.
 	from := u.index.entryID(u.key, was)
 	to := u.index.entryID(u.key, is)
 	if from == to { // only the amount differs
@@ -176,6 +191,8 @@ func (u *indexUpdate) replaceResult(is result) {
 
 // leave removes the row from the entry of its former result.
 func (u *indexUpdate) leave(id rowID, was result) {
+	// Subtract the row from a total, or else delete its entry by setting nil. The former value of a
+	// failure's marker is empty, and that of a rowEntry counts as its row's.
 	switch id.kind() {
 	case totalEntry:
 		u.addToTotal(id, total{}.minus(u.totalOf(was)))
@@ -188,6 +205,8 @@ func (u *indexUpdate) leave(id rowID, was result) {
 
 // join adds the row to the entry of its new result.
 func (u *indexUpdate) join(id rowID, is result) {
+	// Add the row to a total, or else create its entry, whose former value is thus nil. A failure's
+	// marker is empty, and the value of a rowEntry counts as its row's.
 	switch id.kind() {
 	case totalEntry:
 		u.addToTotal(id, u.totalOf(is))
@@ -198,13 +217,15 @@ func (u *indexUpdate) join(id rowID, is result) {
 	}
 }
 
-// totalOf returns what the row adds to the total of its group.
+// totalOf returns what the row adds to the total of its group: a count of 1, its amount, and a
+// checksum of its slot, with which a watch tells equal amounts in different slots apart.
 func (u *indexUpdate) totalOf(r result) total { return newTotal(u.slot, r.amount()) }
 
 // addToTotal changes a group's total. At depth 0 a group spans slots, so it also changes the part
 // of the row's slot, which a read subtracts while the shard stores that slot without owning it.
 func (u *indexUpdate) addToTotal(group rowID, change total) {
 	add := func(id rowID) {
+		// A missing entry decodes as zero. A total without rows encodes as nil, which deletes it.
 		stored := u.entries.get(id)
 		u.set(id, decodeTotal(stored).plus(change).encode(), stored)
 	}
@@ -224,6 +245,7 @@ func (u *indexUpdate) set(id rowID, value, old []byte) {
 // viewEntries is the entryStore of a view that nothing observes.
 type viewEntries struct{ *view }
 
+// get and set implement entryStore directly on the view's tree of entries.
 func (v viewEntries) get(id rowID) []byte          { return v.entries.Get(id) }
 func (v viewEntries) set(entry record, old []byte) { v.applyEntry(entry, old) }
 
@@ -260,8 +282,9 @@ func (c *committedEntries) get(id rowID) []byte {
 	return c.view.entries.Get(id)
 }
 
-// set writes the entry, or keeps it for finish if it is a total. It tells the watches and the
-// listeners of the change at once.
+// set writes the entry, or keeps it for finish if it is a total. It reports the change at once to
+// the calls and streams that wait for one (watches and listeners). A watch saves c.before, so that
+// a checkpoint can store the rows that a waiting stream has seen.
 func (c *committedEntries) set(entry record, old []byte) {
 	if !c.totals.add(entry) {
 		c.view.applyEntry(entry, old)
@@ -275,6 +298,7 @@ func (c *committedEntries) finish() {
 		return
 	}
 	for id, value := range c.totals {
+		// applyEntry needs the former value only for a rowEntry, so nil will do.
 		c.view.applyEntry(record{id, value}, nil)
 	}
 	*c = committedEntries{}
@@ -286,15 +310,21 @@ type bufferedEntries struct{ tx *Tx }
 // get returns the value of an entry as the transaction sees it, with its uncommitted writes.
 func (b bufferedEntries) get(id rowID) []byte {
 	tx := b.tx
+
+	// tx.entries lays the buffered entries over the committed ones. It has no lookup by ID, so scan
+	// forward (reverse is false) through the range that has only id.
 	r := tx.entries.first(tx.db, span{id, id + "\x00"}, false)
 
 	// A committed total of depth 0 includes the rows of slots that this shard does not own, which a
 	// move may add or delete at any time. Leave those out, because the caller buffers a new total,
-	// which would not follow such changes.
+	// which would not follow such changes. A total that is buffered already (hasPut) omits them.
+	// The nil view selects the current rows.
 	if r.value != nil && isTotalOfAllSlots(tx.db.catalog, id) && !tx.entries.hasPut(id) {
 		return tx.db.ownedTotal(nil, id, tx.Owned())
 	}
 	return r.value
 }
 
+// set buffers the entry for the transaction's own scans, and commits nothing. The overlay reads the
+// DB to find the committed entry that a deletion must hide.
 func (b bufferedEntries) set(entry record, _ []byte) { b.tx.entries.set(b.tx.db, entry) }

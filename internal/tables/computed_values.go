@@ -11,7 +11,8 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 )
 
-// This file converts between the Go values of a Func and the columns of its index.
+// This file converts between the Go values of a Func, which is the user's function of a computed
+// index, and the columns of that index. A column encodes one value so that the bytes sort like it.
 
 var timeType = reflect.TypeFor[time.Time]()
 
@@ -21,6 +22,7 @@ func isTuple(t reflect.Type) bool { return t.Kind() == reflect.Struct && t != ti
 // columnsOfType returns the columns for the values of a Func.
 func columnsOfType(t reflect.Type) ([]column, error) {
 	if !isTuple(t) {
+		// A single value has no field name and no tag, so it is named after its type, and ascends.
 		c, err := columnOfType(t.String(), t, false)
 		return []column{c}, err
 	}
@@ -29,7 +31,7 @@ func columnsOfType(t reflect.Type) ([]column, error) {
 	for field := range t.Fields() {
 		order := field.Tag.Get("sort")
 		switch {
-		case !field.IsExported():
+		case !field.IsExported(): // package reflect could neither read nor set it
 			return nil, fmt.Errorf("field %s is not exported", field.Name)
 		case order != "" && order != "desc":
 			return nil, fmt.Errorf(`field %s has the sort tag %q; the only one is "desc"`, field.Name, order)
@@ -54,6 +56,8 @@ func columnOfType(name string, t reflect.Type, descending bool) (column, error) 
 		c.typeName = timestamp
 	case zero.CanInt():
 		c.kind = protoreflect.Int64Kind
+
+		// A protobuf enum is an integer too. With its name, the column refuses other enums.
 		if enum, ok := reflect.TypeAssert[protoreflect.Enum](zero); ok {
 			c.typeName = enum.Descriptor().FullName()
 		}
@@ -71,6 +75,8 @@ func columnOfType(name string, t reflect.Type, descending bool) (column, error) 
 		return c, fmt.Errorf("type %v is not a number, an enum, a bool, a string, bytes or a time.Time", t)
 	}
 
+	// c.missing is the encoded zero value, from which a scan learns the column's size or
+	// terminator.
 	c.missing, _ = c.appendValue(nil, zero.Interface()) // the column suits its own type
 	return c, nil
 }
@@ -79,6 +85,8 @@ func columnOfType(name string, t reflect.Type, descending bool) (column, error) 
 // of a struct, or else the value itself.
 func Values(values any) []any {
 	v := reflect.ValueOf(values)
+
+	// v is invalid if values is nil, which has no type.
 	if !v.IsValid() || !isTuple(v.Type()) {
 		return []any{values}
 	}
@@ -110,6 +118,9 @@ func (x *index) decodeValues(encoded string) any {
 	values := reflect.New(x.Func.Type).Elem()
 	for i := range x.columns {
 		c := &x.columns[i]
+
+		// Cut this column's bytes off the front. Those of a descending column are inverted, which
+		// orient undoes from the offset 0 on.
 		rest := c.skip(encoded)
 		ascending := c.orient([]byte(encoded[:len(encoded)-len(rest)]), 0)
 		encoded = rest
@@ -127,6 +138,7 @@ func (x *index) decodeValues(encoded string) any {
 func decodeValue(v reflect.Value, b []byte) {
 	switch {
 	case v.Type() == timeType:
+		// The seconds and the nanoseconds take 8 bytes each.
 		v.Set(reflect.ValueOf(time.Unix(decodeInt(b), decodeInt(b[8:])).UTC()))
 	case v.CanInt():
 		v.SetInt(decodeInt(b))
@@ -145,10 +157,12 @@ func decodeValue(v reflect.Value, b []byte) {
 	}
 }
 
-// decodeInt is the inverse of appendInt.
+// decodeInt is the inverse of appendInt, which flips the sign bit so that negative numbers sort
+// before positive ones.
 func decodeInt(b []byte) int64 { return int64(binary.BigEndian.Uint64(b) ^ 1<<63) }
 
-// decodeFloat is the inverse of appendFloat.
+// decodeFloat is the inverse of appendFloat. That encodes a float as an integer with the same
+// order: the bits of its absolute value, negated if it is negative. NaN is the lowest integer.
 func decodeFloat(b []byte) float64 {
 	switch bits := decodeInt(b); {
 	case bits == math.MinInt64:
@@ -160,7 +174,8 @@ func decodeFloat(b []byte) float64 {
 	}
 }
 
-// decodeText is the inverse of appendText.
+// decodeText is the inverse of appendText, which puts 0xff after each zero byte, and ends the text
+// with the bytes 0 and 1.
 func decodeText(b []byte) string {
 	return strings.ReplaceAll(strings.TrimSuffix(string(b), "\x00\x01"), "\x00\xff", "\x00")
 }

@@ -8,6 +8,11 @@ import (
 	pb "github.com/understudy-rpc/understudy/proto/understudy/v1"
 )
 
+// A restore or a forced recovery can lose the log entries in which a timer has fired. The timer
+// then fires again, and its handler could repeat effects in other services: its calls, and its
+// tasks, which are durable calls that are retried under a key. Such work is held back as a dead
+// letter, which runs only at an operator's request.
+
 // MayHaveRun returns which work of the handler of t may have run before a loss of data, and must
 // therefore wait for an operator. t may be nil.
 func MayHaveRun(t *pb.Timer) wire.MayHaveRun {
@@ -27,6 +32,8 @@ func MarkMayHaveRun(t *pb.Timer) { t.MaybeFired = true }
 // receivers of its handler's calls. Those calls are no longer held back. The handler's tasks still
 // are, if the group's protocol can store that.
 func WeakenMayHaveRun(t *pb.Timer, protocol uint32) {
+	// The operator cannot check a task, which the handler may start under a new random key.
+	// protocol is the version of what the group stores. Earlier versions lack RetriedMaybeFired.
 	if t.GetMaybeFired() && protocol >= format.HeldTaskProtocol {
 		t.RetriedMaybeFired = true
 	}
@@ -41,6 +48,7 @@ const HeldBackReason = "not attempted: a handler that may have run before a loss
 // A dead letter runs only at an operator's request. A task needs that if it may repeat one from
 // before a loss of data under another key, so that its receiver would execute both.
 func (tx *Tx) HoldBackTask(name string, t *pb.Timer) {
+	// The catalog finds a task by the table of its timers. A plain timer has no task.
 	if tx.db.catalog.TaskOf(TimerTable(name)) != nil {
 		HoldBack(t)
 	}
