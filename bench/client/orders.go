@@ -35,6 +35,7 @@ type ordersClient struct {
 // to make, and Reads is 1 for reads and 0 for writes. The report's Checksum covers the replies of
 // one command, and the parent process compares it between the systems.
 func ordersClientMain(s system.System, cfg clientConfig, in io.Reader, out io.Writer) error {
+	// The meter counts the connection's traffic, and delays its writes to simulate a network.
 	m := meter.New(cfg.delay)
 	conn, err := s.Dial(cfg.target, m)
 	if err != nil {
@@ -44,6 +45,7 @@ func ordersClientMain(s system.System, cfg clientConfig, in io.Reader, out io.Wr
 
 	c := &ordersClient{shop: shop.NewShopClient(conn), deadline: cfg.deadline}
 	handle := func(ctx context.Context, cmd control.Command) (_ control.Event, err error) {
+		// The parent waits until every server has executed r.Writes further writing calls.
 		var r control.YCSBReport
 		began := time.Now()
 		switch {
@@ -54,6 +56,7 @@ func ordersClientMain(s system.System, cfg clientConfig, in io.Reader, out io.Wr
 		case cmd.Do == control.DoLoad:
 			r.Writes, err = cmd.YCSB.Limit, c.place(ctx, cmd.Callers, uint64(cmd.YCSB.Limit))
 		default:
+			// Unknown returns the error for a command that this process does not have.
 			err = process.Unknown(cmd)
 		}
 		r.Calls = cmd.YCSB.Limit
@@ -61,6 +64,7 @@ func ordersClientMain(s system.System, cfg clientConfig, in io.Reader, out io.Wr
 		r.Elapsed = time.Since(began)
 		return control.Event{YCSB: &r}, err
 	}
+	// Serve answers the commands that read m itself, and passes the others to handle.
 	return control.Serve(context.Background(), in, out, m, handle)
 }
 
@@ -89,6 +93,7 @@ func (c *ordersClient) callEach(
 func (c *ordersClient) fill(ctx context.Context, rows int, isPostgres bool) (calls int, err error) {
 	calls = rows / shop.RowsPerCustomer / customersPerLoad
 	c.customers = uint64(calls * customersPerLoad)
+	// Each call creates the customers from From up to To, with their items and orders.
 	err = c.callEach(ctx, fillWorkers, uint64(calls), func(ctx context.Context, i uint64) error {
 		_, err := c.shop.Load(ctx, &shop.LoadRequest{From: i * customersPerLoad, To: (i + 1) * customersPerLoad})
 		return err
@@ -98,7 +103,8 @@ func (c *ordersClient) fill(ctx context.Context, rows int, isPostgres bool) (cal
 	}
 
 	if isPostgres {
-		_, err = c.shop.Load(ctx, new(shop.LoadRequest)) // see shop.Postgres.Load
+		// An empty request runs vacuum analyze, without which a query could scan a whole table.
+		_, err = c.shop.Load(ctx, new(shop.LoadRequest))
 		return calls, err
 	}
 	// The stream outlives this command: each later call of place receives from it.
@@ -111,9 +117,12 @@ func (c *ordersClient) place(ctx context.Context, callers int, n uint64) error {
 	before := c.placed
 	c.placed += n
 	received := make(chan error, 1)
+	// Each order appends one event, and the events are numbered from 1.
 	go func() { received <- c.receive(before+1, before+n) }()
 
 	err := c.callEach(ctx, callers, n, func(ctx context.Context, i uint64) error {
+		// NthRequest depends only on its arguments, so every system gets the same orders. The
+		// checksum adds up the fields whose sum does not depend on the order of the calls.
 		receipt, err := c.shop.Place(ctx, shop.NthRequest(before+i, c.customers))
 		c.checksum.Add(receipt.GetTotal() + int64(receipt.GetOrder()))
 		return err

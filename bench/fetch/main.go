@@ -36,6 +36,7 @@ const (
 
 // Package synctest needs a test, so the command runs as one. It exits before PASS is printed.
 func main() {
+	// The nil arguments are the matcher of -test.run, the benchmarks and the examples.
 	testing.Main(nil, []testing.InternalTest{{Name: "fetch", F: func(t *testing.T) {
 		// All calls update one row. With oneKey, the method declares that row's key as its lock.
 		// The cases one_row declare no key.
@@ -68,6 +69,7 @@ func quote(context.Context) (int64, error) {
 // price calls quote, within understudy.Fetch if s uses that.
 func (s service) price(ctx context.Context) (int64, error) {
 	if s.usesFetch {
+		// Fetch releases the call's locks while quote runs, so that other calls can proceed.
 		return understudy.Fetch(ctx, quote)
 	}
 	return quote(ctx)
@@ -81,6 +83,7 @@ func (s service) Add(ctx context.Context, req *counter.AddRequest) (*counter.Add
 		return nil, err
 	}
 
+	// Get returns an empty message if the row does not exist yet.
 	total, _ := totals.Get(ctx, understudy.Key(req.GetKey()))
 	total.Value += req.GetDelta() * price
 	totals.Put(ctx, understudy.Key(req.GetKey()), total)
@@ -91,8 +94,11 @@ func (s service) Add(ctx context.Context, req *counter.AddRequest) (*counter.Add
 func measure(t *testing.T, name string, s service, opts ...replica.Option) {
 	synctest.Test(t, func(t *testing.T) {
 		register := func(r grpc.ServiceRegistrar) { counter.RegisterCounterServer(r, s) }
+		// Start three replicas in this process. Fetch requires ordinary handlers, which run only at
+		// the primary. At the level Stable, a reply waits until the backups have the call.
 		c := understudytest.New(t, 3, register, understudytest.Tables(totals), understudytest.OrdinaryHandlers(),
 			understudytest.Level(understudy.Stable), understudytest.ReplicaOptions(opts...))
+		// "client" names the caller's host in the simulated network.
 		client := counter.NewCounterClient(c.Dial("client"))
 		add := func(delta int64) int64 {
 			total, err := client.Add(t.Context(), &counter.AddRequest{Key: "tenant", Delta: delta})
@@ -101,7 +107,8 @@ func measure(t *testing.T, name string, s service, opts ...replica.Option) {
 			}
 			return total.GetValue()
 		}
-		add(0) // opens the session
+		// A client's first call also sets up its session with the group, so do not measure it.
+		add(0)
 
 		var calls atomic.Int64
 		var wg sync.WaitGroup

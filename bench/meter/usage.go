@@ -94,6 +94,7 @@ func (u *Usage) addProcess(pid string) error {
 	if _, err := fmt.Sscan(times, &user, &system, &endedUser, &endedSystem); err != nil {
 		return fmt.Errorf("read the CPU time of process %s: %w", pid, err)
 	}
+	// The kernel counts these times in ticks, of which a second has userHZ.
 	u.User += (user + endedUser) * time.Second / userHZ
 	u.System += (system + endedSystem) * time.Second / userHZ
 	return nil

@@ -69,6 +69,7 @@ func (c Config) Serve(s Service) (err error) {
 		return err
 	}
 
+	// The two nils are the client and server credentials between replicas, which use plaintext.
 	opts := []replica.Option{replica.WithName(c.name), replica.WithPeerListener(peers, nil, nil),
 		replica.WithLogger(slog.New(slog.NewTextHandler(c.errOut, nil))), replica.WithDeterministic()}
 	if c.journal != "" {
@@ -87,6 +88,7 @@ func (c Config) Serve(s Service) (err error) {
 		return err
 	}
 
+	// The interceptors pass each call through r, and its Registrar tells r the service's methods.
 	grpcServer := grpc.NewServer(interceptor.ServerOptions(r)...)
 	s.Register(r.Registrar(grpcServer))
 	go c.serveCommands(s, r, cancel)
@@ -99,6 +101,7 @@ func (c Config) Serve(s Service) (err error) {
 func (c Config) ServeMain(s Service) {
 	os.Args = []string{os.Args[0], "-name", c.name, "-etcd", c.etcd, "-tls", c.tls, "-journal", c.journal,
 		"-listen", c.listen, "-peers", c.peers, "-monitoring", "off"}
+	// Main creates the replica itself, and hands it to this hook.
 	onStart := func(r *replica.Replica, _ *grpc.Server) { go c.serveCommands(s, r, func() { os.Exit(0) }) }
 	server.Main(c.group, s.Kind, s.Register, server.WithReplicaOptions(replica.WithDeterministic()),
 		server.WithReplicaOptions(s.Options...), server.WithStartHook(onStart))

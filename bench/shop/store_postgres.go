@@ -65,6 +65,7 @@ func (p Postgres) Place(ctx context.Context, r *PlaceRequest) (*Receipt, error) 
 	p.OnWrite()
 	if p.InSQL {
 		receipt := new(Receipt)
+		// SQL cannot encode protobuf, so the new order gets fixed bytes of the usual size.
 		row := p.Pool.QueryRow(ctx, placeInSQL, r.Customer, r.Item, r.Quantity, r.At, standInOrder())
 		return receipt, row.Scan(&receipt.Order, &receipt.Total, &receipt.Exposure)
 	}
@@ -80,6 +81,7 @@ func (p Postgres) Place(ctx context.Context, r *PlaceRequest) (*Receipt, error) 
 	// the newest orders. It then only queues its writes in s.
 	s := &postgresStore{customerRow: new(Customer), itemRow: new(Item), termRows: [3]*Terms{{}, {}, {}}}
 	var reads pgx.Batch
+	// The locks "for no key update" serialize the orders of one customer, and those of one item.
 	reads.Queue("begin")
 	reads.Queue(`select body, (select body from terms where id = c.region), (select body from terms where id = c.plan)
 		from customers c where id = $1 for no key update`, r.Customer).QueryRow(func(row pgx.Row) error {
@@ -128,6 +130,7 @@ func (p Postgres) Load(ctx context.Context, r *LoadRequest) (*Receipt, error) {
 	}
 	p.OnWrite()
 	s := new(postgresStore)
+	// load, which the compared systems share, queues the inserts in s before the batch is sent.
 	return load(s, r), p.Pool.SendBatch(ctx, &s.writes).Close()
 }
 
@@ -146,6 +149,7 @@ type postgresStore struct {
 	writes      pgx.Batch
 }
 
+// customer, item and newestOrders ignore the ID, because Place has read its rows in advance.
 func (s *postgresStore) customer(uint64) *Customer            { return s.customerRow }
 func (s *postgresStore) item(uint64) *Item                    { return s.itemRow }
 func (s *postgresStore) newestOrders(uint64) iter.Seq[*Order] { return slices.Values(s.orderRows) }
@@ -167,6 +171,7 @@ func (s *postgresStore) putTerms(t *Terms) {
 // putCustomer queues an update if c is the row that Place has read, and otherwise an insert.
 func (s *postgresStore) putCustomer(c *Customer) {
 	if c == s.customerRow {
+		// Of the columns that change, only balance has an index. The others are read from body.
 		s.queue(c, "update customers set balance = $2, body = $3 where id = $1", c.Id, c.Balance)
 		return
 	}
@@ -177,9 +182,11 @@ func (s *postgresStore) putCustomer(c *Customer) {
 // putItem queues an update if i is the row that Place has read, and otherwise an insert.
 func (s *postgresStore) putItem(i *Item) {
 	if i == s.itemRow {
+		// Of the columns that change, only stock has an index. The others are read from body.
 		s.queue(i, "update items set stock = $2, body = $3 where id = $1", i.Id, i.Stock)
 		return
 	}
+	// The 0 is the column sold.
 	s.queue(i, "insert into items values ($1, $2, $3, $4, 0, $5, $6)", i.Id, i.Stock, i.Supplier, i.Price, i.Category)
 }
 

@@ -40,7 +40,7 @@ func (s Service) Place(ctx context.Context, r *PlaceRequest) (*Receipt, error) {
 	return place(tableStore{ctx}, r), nil
 }
 
-// Account implements ShopServer.
+// Account implements ShopServer. It returns a customer and the newest scannedOrders of its orders.
 func (Service) Account(ctx context.Context, r *AccountRequest) (*Statement, error) {
 	s := tableStore{ctx}
 	statement := &Statement{Customer: s.customer(r.GetCustomer())}

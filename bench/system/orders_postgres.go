@@ -22,16 +22,21 @@ var postgresSettings = []string{
 	"--random_page_cost=1.1", "--commit_delay=2000", "--synchronous_standby_names=ANY 1 (*)",
 }
 
-// postgresSystem returns one gRPC server with the settings of a productionRaft, in front of a
+// postgresSystem returns one gRPC server with the settings of the compared systems, in front of a
 // primary and two standbys of PostgreSQL. Their CPU time counts as that of the server. With inSQL,
 // the logic of an order runs as one SQL statement instead of in Go.
 func postgresSystem(name string, inSQL bool) System {
+	// Production means that the processes get no heap ballast, and Disk that the logs are durable.
 	return System{
 		Name: name, Production: true, Disk: true, Workload: Workload{Shop: true, Postgres: true}, Dial: dialWithTLS,
 		server: func(cfg serverConfig, app *adder, m *meter.Meter) (server, error) {
+			// Collect garbage as rarely as server.Main does for Understudy's replicas.
 			procmem.KeepHeadroom()
+			// plain is an unreplicated server. app only counts the writes, which the parent checks.
 			s := &postgresServer{plain: plain{adder: app}}
 			pool, err := s.startDatabases(context.Background(), cfg.dir, m)
+			// Use TLS, and the fixed flow-control windows and stream workers of Understudy's
+			// servers.
 			s.server = grpc.NewServer(slices.Concat(serverCredentials(true), staticWindows,
 				[]grpc.ServerOption{grpc.NumStreamWorkers(streamWorkers)})...)
 			shop.RegisterShopServer(s.server, shop.Postgres{Pool: pool, InSQL: inSQL, OnWrite: app.countWrite})
@@ -49,6 +54,7 @@ type postgresServer struct {
 // the primary, which is large enough to give each caller its own.
 func (s *postgresServer) startDatabases(ctx context.Context, dir string, m *meter.Meter) (*pgxpool.Pool, error) {
 	certificates := filepath.Join(dir, ReplicaTLSDir)
+	// Write a self-signed certificate for the host name postgres, as tls.crt and tls.key.
 	if err := writeCertificates(certificates, newCertificate("bench", "postgres")); err != nil {
 		return nil, err
 	}
@@ -58,6 +64,7 @@ func (s *postgresServer) startDatabases(ctx context.Context, dir string, m *mete
 		return nil, err
 	}
 	s.databases = append(s.databases, primary)
+	// Count the CPU time of each database as that of this process.
 	m.Include(primary.PID())
 
 	for _, name := range []string{"b", "c"} {

@@ -52,7 +52,8 @@ func (p plain) status() control.GroupStatus { return control.GroupStatus{IsLeade
 
 func dialPlain(cfg Target, m *meter.Meter) (*grpc.ClientConn, error) { return dialServer(cfg, m) }
 
-// dialWindows is like dialServer, with flow control windows of a fixed size.
+// dialWindows is like dialServer, with flow control windows of a fixed size. It connects to the
+// first server, and m counts the traffic.
 func dialWindows(cfg Target, m *meter.Meter) (*grpc.ClientConn, error) {
 	return dialServer(cfg, m, staticDialWindows...)
 }

@@ -20,6 +20,7 @@ const viewCommitsPart = "view-commits"
 // measureViews measures the reads of views, which are the computed indexes and the sums of a table,
 // in an unsharded service with the given number of rows.
 func (t *growthTrial) measureViews(ctx context.Context, rows int) error {
+	// The method FillReported stores rows in the table that has every kind of view.
 	s, err := t.startFilled(ctx, "FillReported", rows)
 	if err != nil {
 		return err
@@ -28,18 +29,22 @@ func (t *growthTrial) measureViews(ctx context.Context, rows int) error {
 }
 
 // measureShardViews is like measureViews for a shard. It first moves one slot with rows to another
-// shard, because a read of a sum must exclude the slots that have left.
+// shard, because a read of a sum must exclude the slots that have left. A slot is a share of the
+// keys, and the unit that moves between shards.
 func (t *growthTrial) measureShardViews(ctx context.Context, rows int) error {
 	const key = "moving"
+	// The service has the shards s1 and s2, and s1 owns all slots at first.
 	s, _, err := t.startShards(ctx)
 	if err != nil {
 		return err
 	}
+	// The second call stores 100 rows below key, so that the slot that moves is not empty.
 	err = errors.Join(s.fill(ctx, "FillReported", rows),
 		s.call(ctx, "FillReported", &jobs.Batch{Queue: key, Count: 100}))
 	if err != nil {
 		return err
 	}
+	// Run understudyctl to move the slot of key to s2.
 	if _, err := t.runCommand(ctx, "shards", "move", s.name, s.name+".s2", "--key", key); err != nil {
 		return err
 	}
@@ -53,9 +58,13 @@ func (t *growthTrial) readViews(ctx context.Context, s *growthService, rows int,
 	// A sum is read so quickly that a short run would mostly measure the replicas' background work.
 	const calls = 30_000
 	read := func(operation, method string, opts ...grpc.CallOption) error {
+		// repeat makes the calls after a warm-up, and records the CPU time of one as operation.
 		return t.repeat(ctx, operation, growthCallers, calls, func(int) error {
+			// The table has growthBatch rows in each queue, with priorities below 1000. A page
+			// lists those below j's priority, so that must be high enough to fill it.
 			queue := queueName(rand.N(max(rows/growthBatch, 1)))
-			j := &jobs.Job{Queue: queue, Priority: 100 + rand.Uint32N(900)} // a full page follows it
+			j := &jobs.Job{Queue: queue, Priority: 100 + rand.Uint32N(900)}
+			// Empty discards the reply, whatever its type.
 			return s.conn.Invoke(ctx, growthnode.Prefix+method, j, new(emptypb.Empty), opts...)
 		})
 	}
@@ -70,12 +79,14 @@ func (t *growthTrial) readViews(ctx context.Context, s *growthService, rows int,
 func (t *growthTrial) measureViewCommits(ctx context.Context, rows int) error {
 	rows = max(rows, growthnode.RewrittenRows) // one call rewrites that many existing rows
 	const rounds = 5
+	// scale divides by the flag -shrink, for a quick test.
 	calls := t.scale(200)
 	s, err := t.startService(ctx)
 	if err != nil {
 		return err
 	}
 
+	// The service has the methods Fill<name> and Rewrite<name> for each of these tables.
 	tables := []struct{ name, operation string }{
 		{"Ranked", "Write a row with an index of a field"},
 		{"Computed", "Write a row with a computed index"},
@@ -92,6 +103,7 @@ func (t *growthTrial) measureViewCommits(ctx context.Context, rows int) error {
 	sums := make([]growthResult, len(tables))
 	for range rounds {
 		for i, table := range tables {
+			// measure divides the CPU time by the number of rows. One goroutine makes all calls.
 			err := t.measure(ctx, table.operation, calls*growthnode.RewrittenRows, func() error {
 				return inParallel(1, calls, func(_, _ int) error {
 					return s.call(ctx, "Rewrite"+table.name, drawRewrite(rows))
@@ -115,6 +127,7 @@ func (t *growthTrial) measureViewCommits(ctx context.Context, rows int) error {
 func drawRewrite(rows int) *jobs.Job {
 	queue := rand.N(max(rows/growthBatch, 1))
 	id := rand.N(min(rows, growthBatch) - growthnode.RewrittenRows + 1)
+	// The service rewrites RewrittenRows rows from Id on, with priorities that start at Priority.
 	return &jobs.Job{Queue: queueName(queue), Id: uint64(id), Priority: rand.Uint32N(1000)}
 }
 
@@ -123,6 +136,7 @@ func drawRewrite(rows int) *jobs.Job {
 func (g *growth) printViewRatios() {
 	var base *growthRow
 	for _, r := range g.rows {
+		// r.cpu has one time for each size in growthFactors, unless the part has failed.
 		if r.part != viewCommitsPart || len(r.cpu) < len(growthFactors) {
 			continue
 		}

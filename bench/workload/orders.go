@@ -80,6 +80,8 @@ type ordersRun struct {
 func Orders(args []string, out, errOut io.Writer) error {
 	o := &ordersRun{out: out, progress: errOut}
 	list := func() []benchPart { return []benchPart{{"postgres", o.comparePostgres}, {"raft", o.compareRaft}} }
+	// parseParts adds the flag -only, and returns the parts of list that it selects. The two
+	// functions declare the other flags, and check their values.
 	parts, err := parseParts("orders", args, errOut, list, func(f *flag.FlagSet) {
 		f.IntVar(&o.rows, "rows", 200_000, "number of initial rows")
 		f.IntVar(&o.windows, "windows", 50, "postgres: number of windows of 1,000 calls, per system and kind of call")
@@ -94,6 +96,7 @@ func Orders(args []string, out, errOut io.Writer) error {
 		return err
 	}
 
+	// observe starts an etcd, limits the run's duration, and prints the conditions of the machine.
 	return observe(2*time.Hour, out, func(ctx context.Context, etcd string) error {
 		o.etcd = etcd
 		return runParts(ctx, parts)
@@ -102,7 +105,7 @@ func Orders(args []string, out, errOut io.Writer) error {
 
 // comparePostgres runs the part postgres. Its systems are, in order: Understudy with a library
 // client and with a stock client, PostgreSQL with the logic in Go, and PostgreSQL with the logic in
-// SQL.
+// SQL. A stock client is a plain gRPC connection, without the library.
 func (o *ordersRun) comparePostgres(ctx context.Context) error {
 	const calls = 1000
 	lineup, err := o.start(ctx, postgresSystems)
@@ -110,6 +113,7 @@ func (o *ordersRun) comparePostgres(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+	// Limit is the number of calls in a window. They are all writes, or with Reads: 1 all reads.
 	writes, err := o.alternate(ctx, lineup, o.windows, control.YCSBLoad{Limit: calls})
 	if err != nil {
 		return err
@@ -147,10 +151,12 @@ func (o *ordersRun) compareRaft(ctx context.Context) error {
 		if err == nil {
 			samples, err = o.alternate(ctx, lineup, o.rounds, control.YCSBLoad{Limit: o.calls})
 		}
+		// start requires this even after an error.
 		lineup.Stop()
 		if err != nil {
 			return err
 		}
+		// Pool the windows of all runs for printSystem. For the ratios, each run is one sample.
 		for i, s := range samples {
 			all[i] = ordersSamples{append(all[i].windows, s.windows...), s.last, all[i].between + s.between}
 			cpuOfRuns[i] = append(cpuOfRuns[i], stats.Sum(s.cpu()))
@@ -166,13 +172,16 @@ func (o *ordersRun) compareRaft(ctx context.Context) error {
 	return nil
 }
 
-// start starts and fills the systems. The caller must stop them even if it returns an error.
+// start starts and fills the systems. The caller must stop them even if it returns an error. The
+// lineup has one fleet for each system: the processes of its servers and of its client.
 func (o *ordersRun) start(ctx context.Context, systems []figureRow) (*measure.Lineup, error) {
 	var names []string
 	for _, s := range systems {
 		names = append(names, s.name)
 	}
 	lineup, err := measure.StartLineup(ctx, names, fleet.DefaultConfig(), o.etcd, o.progress)
+	// The client shares the command and the method of the benchmark YCSB. Records is the number of
+	// rows to create, and For only a time limit.
 	fill := control.Command{Do: control.DoFill, YCSB: control.YCSBLoad{Records: o.rows}, For: time.Hour}
 	for i := 0; i < len(names) && err == nil; i++ {
 		_, err = lineup.Fleets[i].YCSB(ctx, fill)
@@ -184,7 +193,10 @@ func (o *ordersRun) start(ctx context.Context, systems []figureRow) (*measure.Li
 func (o *ordersRun) alternate(
 	ctx context.Context, lineup *measure.Lineup, rounds int, load control.YCSBLoad,
 ) ([]ordersSamples, error) {
+	// The notes report what may have distorted the figures, such as a server that dropped out.
 	defer lineup.PrintNotes(o.out)
+	// The warm-up fills the topic, so that the measured writes also drop old events. A short run
+	// warms up no longer than it measures. The samples of the warm-up are discarded.
 	warmUp := load
 	warmUp.Limit = min(maxWarmUpCalls, rounds*load.Limit)
 	for _, f := range lineup.Fleets {
@@ -196,6 +208,7 @@ func (o *ordersRun) alternate(
 	samples := make([]ordersSamples, len(lineup.Fleets))
 	for round := range rounds {
 		checksums := make([]int64, len(samples))
+		// Every second round has the reverse order, which cancels a drift of the machine's speed.
 		for _, i := range lineup.Order(round) {
 			f := lineup.Fleets[i]
 			var err error
@@ -221,12 +234,14 @@ type ordersSamples struct {
 
 // cpu returns the CPU time per call in each window.
 func (s ordersSamples) cpu() []float64 {
+	// The metric cpu is in microseconds, and covers the client and all servers.
 	return collectFigure(s.windows, measure.FindMetric("cpu").Value)
 }
 
 // addWindow measures one window: the calls of load, and the time until the servers are idle again.
 // It returns the checksum of the replies.
 func (s *ordersSamples) addWindow(ctx context.Context, f *fleet.Fleet, load control.YCSBLoad) (int64, error) {
+	// Usage reads what each of the system's processes has consumed since its start.
 	before, err := f.Usage(ctx)
 	if err != nil {
 		return 0, err
@@ -237,6 +252,8 @@ func (s *ordersSamples) addWindow(ctx context.Context, f *fleet.Fleet, load cont
 		s.between += before.Servers[i].Since(earlier).CPU()
 	}
 
+	// YCSB has the client make the calls, and waits until every server has executed the writes.
+	// load.Limit ends the window, so For is only a time limit.
 	r, err := f.YCSB(ctx, control.Command{Do: control.DoLoad, Callers: ordersCallers, YCSB: load, For: time.Hour})
 	if err != nil {
 		return 0, err
@@ -247,6 +264,7 @@ func (s *ordersSamples) addWindow(ctx context.Context, f *fleet.Fleet, load cont
 	if s.last, err = f.Usage(ctx); err != nil {
 		return 0, err
 	}
+	// Ask the servers which of them is the primary, to separate its usage from that of the backups.
 	v, err := f.View(ctx)
 	if err != nil {
 		return 0, err
@@ -269,6 +287,8 @@ func (o *ordersRun) printSystem(system string, s ordersSamples) {
 	printFigure := func(quantity string, value float64) {
 		fmt.Fprintf(o.out, "%s=%.0f\n", ordersFigure(system, quantity), value)
 	}
+	// Each of these metrics is a window's CPU time per call in microseconds. cpu_backups is the sum
+	// of all backups.
 	mean := func(metric string) float64 {
 		return stats.Sum(collectFigure(s.windows, measure.FindMetric(metric).Value)) / float64(len(s.windows))
 	}
@@ -288,6 +308,8 @@ func (o *ordersRun) printSystem(system string, s ordersSamples) {
 // printRatio prints the ratio of two total CPU times, whose samples are pairs. With three pairs,
 // the interval is their range.
 func (o *ordersRun) printRatio(name string, ours, theirs []float64) {
+	// RatioInterval resamples the pairs to estimate a confidence interval, whose bounds are printed
+	// as name_low and name_high.
 	low, high := stats.RatioInterval(ours, theirs)
 	printEstimate(o.out, name, stats.Sum(ours)/stats.Sum(theirs), low, high)
 }

@@ -29,12 +29,15 @@ type ordinaryRun struct {
 	out, progress io.Writer
 }
 
+// parts returns the parts of the benchmark, which the flag -only selects by name. [Ordinary]
+// describes their figures.
 func (o *ordinaryRun) parts() []benchPart {
 	return []benchPart{
 		{"hops", o.measureHops},
 		{"trivial", func(ctx context.Context) error { return o.measureCost(ctx, "trivial") }},
 		{"large", func(ctx context.Context) error { return o.measureCost(ctx, "large") }},
 		{"fetch", func(ctx context.Context) error {
+			// This part runs in fake time, which needs a test, so it is a program of its own.
 			return runProgram(ctx, o.out, o.progress, "go", "run", "./fetch")
 		}},
 	}

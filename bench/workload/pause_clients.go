@@ -28,8 +28,11 @@ const logReplicaName = "log-replica"
 // out. Its interceptor adds no context value that a handler needs, which WithoutContextValues
 // confirms.
 func runLogReplica(args []string, out, _ io.Writer) error {
+	// Main reads its flags from os.Args.
 	os.Args = append([]string{os.Args[0]}, args...)
 	agent := new(stock.Agent)
+	// Package stock provides the service's tables and handlers. Those are deterministic, so every
+	// replica runs them, and would not see a value that an interceptor adds to the context.
 	server.Main("log", stock.Tables(), stock.Register, server.WithServerOptions(agent.ServerOptions()...),
 		server.WithReplicaOptions(replica.WithDeterministic(), replica.WithoutContextValues()),
 		server.WithStartHook(func(r *replica.Replica, _ *grpc.Server) { agent.Start(r, out) }))
