@@ -187,10 +187,13 @@ func printExportWarnings(w io.Writer, t archive.Timeline, e archive.Exported, is
 	if t.Superseded && e.Last.Entry == t.Last.Entry {
 		fmt.Fprintln(w, describeGap(t))
 	}
+	// An entry's checksum covers the output that the primary produced for it.
 	if e.Unverified > 0 {
 		fmt.Fprintf(w, "%s no checksum, so a restore or a replay cannot compare the output\n",
 			count(e.Unverified, "entry has", "entries have"))
 	}
+	// Skipped has the IDs that were passed to understudyctl skip. They come from the archive, so
+	// oneLine makes them safe to print.
 	if len(e.Skipped) > 0 {
 		fmt.Fprintln(w, "a restore or a replay skips the entries that an operator has skipped:",
 			oneLine(strings.Join(e.Skipped, ", ")))
@@ -201,6 +204,7 @@ func printExportWarnings(w io.Writer, t archive.Timeline, e archive.Exported, is
 		fmt.Fprintf(w, "the file also has entries of the versions %q; complete its restore with promote\n",
 			e.OtherVersions)
 	}
+	// Each shard has its own archive, so their exports do not form one consistent state.
 	if isShard {
 		fmt.Fprintln(w, "this is one shard of a service; even if you restore all shards to one time, "+
 			"one-way calls between them can be lost or repeated")

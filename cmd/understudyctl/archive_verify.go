@@ -165,6 +165,8 @@ func (t timelineReport) rows() [][]string {
 		{"timeline", t.Timeline},
 		{"objects", fmt.Sprintf("%d (%s)", t.Objects, formatBytes(uint64(t.Bytes)))},
 	}
+	// A slot is a share of a sharded service's keys. If one has moved to another shard after these
+	// entries, a restore would bring back rows that this shard no longer owns.
 	for _, r := range t.ReplayRanges {
 		rows = append(rows, []string{"replay only", describePosition(r.First) + " to " + describePosition(r.Last) +
 			"; slots may have moved since"})
@@ -173,11 +175,14 @@ func (t timelineReport) rows() [][]string {
 		rows = append(rows, []string{"restorable", "nothing"})
 	}
 	for _, r := range t.Ranges {
+		// Releases lists the builds of the service that the range's entries need, oldest first.
 		rows = append(rows,
 			[]string{"restorable", describePosition(r.First) + " to " + describePosition(r.Last)},
 			[]string{"releases", strings.Join(r.Releases, "; ")})
 	}
 
+	// Without the checksum of the primary's output, a restore cannot check that it computes the
+	// same.
 	if t.Unverified > 0 {
 		rows = append(rows, []string{"unverified",
 			count(t.Unverified, "entry has", "entries have") + " no output checksum"})

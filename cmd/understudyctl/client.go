@@ -205,7 +205,8 @@ func (g *group) read(ctx context.Context) (election.State, error) {
 // adviseOnAbsence returns what an operator should do about a group that etcd does not have. It
 // lists the groups that etcd has, in case the name is mistyped.
 func (g *group) adviseOnAbsence(ctx context.Context) string {
-	// A lost group looks like a new one, so name the remedy that preserves data first.
+	// A lost group looks like a new one, so name the remedy that preserves data first. shellWord
+	// quotes the name, so that the command can be pasted into a shell.
 	advice := "if the store has lost it, run understudyctl reattach or snapshot restore; " +
 		"if it is new, run understudyctl create " + shellWord(g.name)
 	// The etcd of the command dev starts empty, so it has lost nothing. Replicas with -dev create
@@ -215,12 +216,14 @@ func (g *group) adviseOnAbsence(ctx context.Context) string {
 	}
 
 	var others []string
+	// A client that was given --seeds has no store to list.
 	if g.groups != nil {
 		others, _ = g.groups.ListGroups(ctx) // the list is only a hint
 	}
 	if len(others) == 0 {
 		return advice
 	}
+	// "it" is the store, which the caller's sentence names. A long list is cut at 200 characters.
 	return fmt.Sprintf("check the name, because it has %.200s; %s", strings.Join(others, ", "), advice)
 }
 

@@ -15,6 +15,8 @@ import (
 var startEtcd func(ctx context.Context, addr, dir string) (endpoint string, stop func(), err error)
 
 func newDev(flags *globalFlags) *cobra.Command {
+	// browse lets the status page show the rows of tables. isDev tells it that etcd starts empty,
+	// so it does not advise a restore for a group that is missing.
 	page := &pageFlags{browse: true, isDev: true}
 	var port uint16
 	cmd := &cobra.Command{
@@ -32,6 +34,8 @@ replica.WithDevelopment. For one process without replication, go run . -dev need
 		Example: `  understudyctl dev -- go run .`,
 		Args:    cobra.ArbitraryArgs,
 		RunE: func(cmd *cobra.Command, command []string) error {
+			// The embedded etcd is one server without TLS or users, so it must stay on loopback.
+			// namespace is the flag --kubernetes, which would select another store.
 			if len(flags.etcd) != 1 || !isLoopback(flags.etcd[0]) || flags.etcdTLSDir != "" || flags.user != "" ||
 				flags.namespace != "" {
 				return usageError{errors.New("dev requires one loopback address in --etcd, and no etcd credentials")}
@@ -54,6 +58,7 @@ replica.WithDevelopment. For one process without replication, go run . -dev need
 				return fmt.Errorf("start etcd (see --etcd): %w", err)
 			}
 			defer stop()
+			// The status page connects through flags, so give it the address on which etcd listens.
 			flags.etcd = []string{endpoint}
 			fmt.Fprintln(cmd.OutOrStdout(), "etcd:", endpoint)
 			lis, err := page.open(cmd)
@@ -62,8 +67,10 @@ replica.WithDevelopment. For one process without replication, go run . -dev need
 			}
 			defer lis.Close()
 			running, ctx := errgroup.WithContext(cmd.Context())
+			// nil is the list of groups to show, and means all.
 			running.Go(func() error { return page.serve(ctx, cmd, flags, lis, nil) })
 			if len(command) > 0 {
+				// The supervisor starts the three replicas, and restarts one that exits.
 				s := &supervisor{command: command, out: cmd.OutOrStdout(), logs: cmd.ErrOrStderr()}
 				running.Go(func() error { return s.run(ctx, endpoint, flags.prefix, int(port)) })
 			}

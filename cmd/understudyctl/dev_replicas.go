@@ -108,6 +108,7 @@ func planReplicas(etcd, prefix string, firstPort int) (replicas []devReplica, _ 
 func (s *supervisor) supervise(ctx context.Context, r devReplica, started chan<- error) {
 	wasReady := false
 	for {
+		// runOnce calls the function whenever r is ready in a new role, so report only the first.
 		err := s.runOnce(ctx, r, func() {
 			if !wasReady {
 				wasReady = true

@@ -120,6 +120,7 @@ func (g *group) verifyTurns(ctx context.Context, name string, turns uint64, prog
 			return nil
 		case st.Passive != nil:
 			return fmt.Errorf("cannot verify %s: a passive backup does not execute calls", name)
+		// A quarantined backup may have a state that differs, so it cannot take over by a handover.
 		case st.Quarantine != "":
 			return fmt.Errorf("%s is quarantined: %s", name, oneLine(st.Quarantine))
 		case d != nil:

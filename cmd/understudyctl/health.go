@@ -41,13 +41,17 @@ func (s *groupStatus) assess() {
 	if newest := s.newest(); newest == nil {
 		s.Health = unknown
 	} else {
+		// Events is the history of failovers and of the in-sync set. Expected names the replicas
+		// that have been in-sync, and have been neither replaced nor forgotten.
 		s.Events = newest.Events
 		s.Expected = len(newest.Expected)
 		s.addMissing(newest.Expected)
 		s.assessSlots(newest.Shard)
+		// Slow lists the in-sync replicas that delay the group although they have not failed.
 		for _, slow := range newest.Slow {
 			s.addProblem(describeSlow(slow, newest.Primary))
 		}
+		// The primary sets Unreachable to a sentence if clients report that they cannot reach it.
 		if newest.Unreachable != "" {
 			s.addProblem(newest.Unreachable)
 		}
@@ -58,6 +62,8 @@ func (s *groupStatus) assess() {
 
 	// Add the problems of the single replicas.
 	slices.SortFunc(s.Replicas, func(a, b replicaStatus) int { return cmp.Compare(a.Name, b.Name) })
+	// Set Retained, which the steps below read, for the failed replicas that the primary keeps in
+	// the in-sync set. etcd alone does not tell those from healthy ones.
 	s.markRetained()
 	s.countInSync()
 	for i, r := range s.Replicas {
@@ -66,6 +72,8 @@ func (s *groupStatus) assess() {
 		if problem != "" {
 			s.addProblem(problem)
 		}
+		// The replica has refused a renewed certificate, or others would reject the one in use. It
+		// may still be ready, but could not rejoin after a restart.
 		if r.Status != nil && r.Status.Certificate != nil && r.Status.Certificate.Error != "" {
 			s.addProblem(fmt.Sprintf("%s has unusable certificates; replace them before it restarts: %s",
 				r.Name, r.Status.Certificate.Error))
@@ -73,6 +81,7 @@ func (s *groupStatus) assess() {
 	}
 	s.assessStore()
 
+	// Ready implies that Status is set. Ineligible is why a replica may not become primary.
 	canTakeOver := func(r replicaStatus) bool {
 		return r.Ready && r.Status.Role == replica.RoleBackup && r.Status.Ineligible == ""
 	}
@@ -98,6 +107,8 @@ func (s *groupStatus) assessStore() {
 		if len(affected[reason]) > 1 {
 			subject = "each of " + subject
 		}
+		// Without the store (etcd), the group can neither fail over nor evict or admit a replica,
+		// so a restart could block calls until the store is back.
 		s.addProblem(fmt.Sprintf("%s is unsafe to restart: %s", subject, reason))
 	}
 }
@@ -141,6 +152,8 @@ func (s *groupStatus) assessSlots(shard *replica.ShardStatus) {
 			"if no mover is running, complete it with understudyctl shards move",
 			count(shard.Ceded, "slot", "slots"), shard.CededFor.Round(time.Second)))
 	}
+	// A restored or recovered shard may have given away slots since the state that it now has, so
+	// it serves none of them until an operator has confirmed that they are its own.
 	if shard.Suspended > 0 {
 		s.addProblem(fmt.Sprintf("%s suspended after a restore or recovery; see understudyctl shards adopt",
 			count(shard.Suspended, "slot is", "slots are")))
@@ -155,6 +168,7 @@ func (s *groupStatus) addProblem(text string) {
 }
 
 // expect raises the expected number of replicas to n, and adds a problem if fewer are available.
+// The flag --expect supplies n.
 func (s *groupStatus) expect(n int) {
 	s.Expected = max(s.Expected, n)
 	if s.Available < n {
@@ -183,6 +197,7 @@ func (s *groupStatus) newest() (newest *replica.Status) {
 func (s *groupStatus) addMissing(expected []string) {
 	for _, name := range expected {
 		if !slices.ContainsFunc(s.Replicas, func(r replicaStatus) bool { return r.Name == name }) {
+			// The entry has no Status, so problemOf reports its StatusError.
 			s.Replicas = append(s.Replicas, replicaStatus{Name: name,
 				StatusError: describeMissing(name)})
 		}
@@ -217,7 +232,8 @@ func (s *groupStatus) countInSync() {
 // registered, and the primary does not report it as failed. It need not have answered this command.
 func (r replicaStatus) isRequired() bool { return r.InSync && !r.Gone && !r.Retained }
 
-// countRequired returns the number of replicas that count toward MinInSync.
+// countRequired returns the number of replicas that count toward MinInSync, the minimum without
+// which the primary refuses writes.
 func (s *groupStatus) countRequired() (n int) {
 	for _, r := range s.Replicas {
 		if r.isRequired() {
@@ -238,6 +254,8 @@ func (s *groupStatus) problemOf(r replicaStatus) string {
 		return s.describeSilent(r)
 	case st.NotReadyReason != "":
 		return r.Name + " is not ready: " + st.NotReadyReason
+	// The replica considers itself ready, but etcd decides. With Gone, the process that was in-sync
+	// has ended, and the answer is from a new one with its name.
 	case !r.InSync || r.Gone:
 		return r.Name + " is not ready: it is not in-sync"
 	case st.Role == replica.RolePrimary && s.countRequired() < st.MinInSync:
@@ -250,6 +268,8 @@ func (s *groupStatus) problemOf(r replicaStatus) string {
 // describeSilent returns the problem of a replica that has not answered the request for its status.
 func (s *groupStatus) describeSilent(r replicaStatus) string {
 	newest := s.newest()
+	// Without any answer, there is no group status to compare with. Without PeerAddr, the replica
+	// is missing or gone, which its StatusError already says.
 	switch {
 	case newest == nil || r.PeerAddr == "": // the error has all that is known
 		return r.StatusError

@@ -55,9 +55,11 @@ func (h history) table(w *strings.Builder) {
 		}
 		// Only a failover or a handover has From. It shows its duration even if that is zero.
 		if e.From != "" || e.Duration > 0 {
+			// Duration lasts from the loss of the former primary until the new one served.
 			took = e.Duration.Round(100 * time.Microsecond).String()
 		}
 		rows = append(rows, []string{clockTime(e.At), fmt.Sprint(e.Epoch), string(e.Kind), name, took, e.Reason})
 	}
+	// Write the rows in padded columns.
 	align(w, rows)
 }

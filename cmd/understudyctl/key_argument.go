@@ -28,6 +28,7 @@ func parseExactKey(errOut io.Writer, text string) string {
 	name := tables.Key(text) // the whole text as one name
 
 	// The operator has probably copied a text in one of these forms from the output of a command.
+	// Show returns the readable form, and Unambiguous the form path:"...". Neither needs a hint.
 	isPrintedForm := text == keytext.Show(key) || text == keytext.Unambiguous(key)
 	if key != name && !isPrintedForm {
 		fmt.Fprintf(errOut, "%q means %s; if it is one name, pass %s\n", text, describeKey(key), keyWord(name))
@@ -38,17 +39,22 @@ func parseExactKey(errOut io.Writer, text string) string {
 // getRow returns the row for the key argument of get. text can mean several keys (see keyHelp), of
 // which exactly one must have a row.
 func getRow(p tableProbe, text string) (row, error) {
+	// read keeps each row that it finds, so that the match need not be read again. The argument
+	// true asks for the row at key, and not for one below it.
 	rows := map[string]row{}
 	read := func(key string) (found bool, err error) {
 		rows[key], found, err = p.first(key, true)
 		return found, err
 	}
+	// findKey returns the only meaning of text for which read is true, or "", and fails for
+	// several. Its last argument lets it skip the meanings below a key that has no rows.
 	key, err := findKey(text, read, p.hasRowsBelow)
 	if key != "" || err != nil {
 		return rows[key], err
 	}
 
 	// The operator may have named a parent of rows. A failure of this search only costs the advice.
+	// searchKey is like findKey, but returns all matches. Here a match is a key with rows below it.
 	if parents, _ := searchKey(text, p.hasRowsBelow, p.hasRowsBelow); parents.found != nil {
 		return row{}, fmt.Errorf("table %q has no row %q, but rows below it; use scan", p.table, text)
 	}
@@ -65,12 +71,15 @@ func findParent(p tableProbe, text string) (string, error) {
 		}
 		return p.hasRowsBelow(key)
 	}
+	// findKey returns the only meaning of text for which isParent is true, or "", and fails for
+	// several. Its last argument lets it skip the meanings below a key that has no rows.
 	key, err := findKey(text, isParent, p.hasRowsBelow)
 	if key != "" || err != nil {
 		return key, err
 	}
 
-	// Without this error, the operator would conclude that the table lacks the key.
+	// Search again, for a meaning that is itself a row. Without this error, the operator would
+	// conclude that the table lacks the key.
 	rows, err := searchKey(text, p.hasRowAt, p.hasRowsBelow)
 	if rows.found != nil {
 		return "", fmt.Errorf("table %q has no rows below %q, but a row at that key; use get", p.table, text)
@@ -82,6 +91,7 @@ func findParent(p tableProbe, text string) (string, error) {
 // shown like the row "key / #7", but is stored as "key//7". asRowKey returns the event's form if
 // the table has events there, and otherwise key itself.
 func asRowKey(p tableProbe, key string) (string, error) {
+	// For "key / #7", AsEvent returns "key" and "key//7". ok is false without a final integer.
 	topicKey, eventKey, ok := keytext.AsEvent(key)
 	if !ok {
 		return key, nil

@@ -28,6 +28,7 @@ type keySearch struct {
 // For example, BTC/USD can be one name or two. The number of meanings doubles with each slash, so
 // searchKey skips those below a key for which hasRowsBelow is false.
 func searchKey(text string, isMatch, hasRowsBelow keyProbe) (result keySearch, failure error) {
+	// The literal meaning: text as a key's readable form, or else as a stored path.
 	parsed := keytext.Parse(text)
 
 	// ask calls probe, and records its error in result or in failure. After a failure it asks
@@ -38,6 +39,8 @@ func searchKey(text string, isMatch, hasRowsBelow keyProbe) (result keySearch, f
 		}
 
 		hasRows, err := probe(key)
+		// A slot is the share of the keys that one shard owns as a whole, so a key in another slot
+		// than the first match may be on another shard.
 		isFoundElsewhere := result.found != nil && slot.Of(key) != slot.Of(result.found[0])
 		switch {
 		case errors.As(err, new(refusalError)): // for example, the key belongs to another shard
@@ -61,6 +64,8 @@ func searchKey(text string, isMatch, hasRowsBelow keyProbe) (result keySearch, f
 	if parsed != "" && ask(isMatch, parsed) {
 		result.found = append(result.found, parsed)
 	}
+	// Meanings lists the valid keys that text can mean. It asks the function about each possible
+	// parent, and omits the keys below one for which that returns false.
 	meanings := keytext.NewQuery(text).Meanings(func(key string) bool { return ask(hasRowsBelow, key) })
 	// The text has no meaning that is a valid key, so report what is wrong with the literal one.
 	if len(meanings) == 0 && result.found == nil && failure == nil {
@@ -101,10 +106,12 @@ func findKey(text string, isMatch, hasRowsBelow keyProbe) (string, error) {
 // other keys in rivals. It prefers the readable form, and falls back to path:"..." if that could
 // also mean a rival.
 func argumentFor(key string, rivals []string) string {
+	// Show returns the readable form, and q knows every key that this form can mean when typed.
 	q := keytext.NewQuery(keytext.Show(key))
 	if slices.ContainsFunc(rivals, func(rival string) bool { return rival != key && q.CanMean(rival) }) {
 		return fmt.Sprintf("%s (for %s)", shellWord(keytext.Unambiguous(key)), describeKey(key))
 	}
+	// The readable form, quoted for a shell.
 	return keyWord(key)
 }
 
@@ -118,6 +125,7 @@ type tableProbe struct {
 // first returns the row at key if exact is set, and otherwise the first one below it.
 func (p tableProbe) first(key string, exact bool) (first row, found bool, err error) {
 	req := &pb.InspectRequest{Table: p.table, Key: []byte(key), Exact: exact}
+	// Read at most one row, and ignore whether more follow.
 	_, err = scanRows(p.ctx, p.source, req, 1, func(r row) error {
 		first = r
 		found = true
@@ -126,11 +134,13 @@ func (p tableProbe) first(key string, exact bool) (first row, found bool, err er
 	return first, found, err
 }
 
+// hasRowAt reports whether the table has a row with exactly this key.
 func (p tableProbe) hasRowAt(key string) (bool, error) {
 	_, found, err := p.first(key, true)
 	return found, err
 }
 
+// hasRowsBelow reports whether the table has a row whose key continues key with further segments.
 func (p tableProbe) hasRowsBelow(key string) (bool, error) {
 	_, found, err := p.first(key, false)
 	return found, err

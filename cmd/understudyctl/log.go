@@ -44,6 +44,7 @@ has read.
   understudyctl log bank /mnt/archive --since 2h --output json | jq 'select(.request.to == "eve")'`,
 		Args: usage(cobra.ExactArgs(2)),
 		RunE: func(cmd *cobra.Command, args []string) error {
+			// Validate --output.
 			if err := l.printer.check(); err != nil {
 				return err
 			}
@@ -52,15 +53,18 @@ has read.
 			}
 
 			if key != "" {
+				// A Query matches every stored key that the typed text can mean.
 				l.filter.key = keytext.NewQuery(key)
 			}
 			l.out = cmd.OutOrStdout()
 			l.errOut = cmd.ErrOrStderr()
+			// withReader opens the archive, and applies the command's timeout.
 			return l.archive.withReader(cmd, args[1], func(ctx context.Context, r *archive.Reader) error {
 				return l.run(ctx, r, args[0])
 			})
 		},
 	}
+	// Add --identity and --timeline for the archive, and --output for the printer.
 	l.archive.register(cmd)
 	l.printer.register(cmd)
 	f := cmd.Flags()
@@ -105,10 +109,12 @@ func (f logFilter) match(e *logEntry) logMatch {
 		return logRejected
 	case e.lacksOpening && isFiltered:
 		return logUnknown
+	// HasName also accepts a method's name without its package or service.
 	case f.method != "" && !inspect.HasName(e.Method, f.method):
 		return logRejected
 	case f.principal != "" && e.Principal != f.principal:
 		return logRejected
+	// Overlaps accepts a key at, above or below the one in --key.
 	case f.key == nil || slices.ContainsFunc(e.keys, f.key.Overlaps):
 		return logSelected
 	case len(e.keys) == 0 && !e.isInternal:
@@ -229,6 +235,8 @@ func (l *logRun) printOmissions(timelines []archive.Timeline) {
 		return
 	}
 
+	// Show the range that the archive covers, because the call may lie outside it. A timeline is
+	// one history of the group, and has the entries after First, up to Last.
 	fmt.Fprintln(l.errOut, "no call matches")
 	for _, t := range timelines {
 		fmt.Fprintf(l.errOut, "timeline %s starts after %s, and ends with %s\n",

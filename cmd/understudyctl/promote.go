@@ -39,6 +39,7 @@ This command requires an operator certificate: see --tls.`,
 		ValidArgsFunction: flags.completeReplica,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			return flags.withGroup(cmd, args[0], func(ctx context.Context, g *group) error {
+				// Read the group's record from etcd, to find the replica's address.
 				view, err := g.read(ctx)
 				if err != nil {
 					return err
@@ -47,6 +48,8 @@ This command requires an operator certificate: see --tls.`,
 				if !ok {
 					return fmt.Errorf("no replica %q is registered", args[1])
 				}
+				// mutate calls r's Admin service. After a timeout, its error says that the
+				// promotion may still complete.
 				return g.mutate(ctx, r, func(c pb.AdminClient) error {
 					resp, err := c.Promote(ctx, &pb.PromoteRequest{Group: g.name, Force: force})
 					if err == nil {

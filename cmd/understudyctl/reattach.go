@@ -30,6 +30,7 @@ This command requires an operator certificate: see --tls.`,
   understudyctl reattach greeter --etcd new-etcd:2379 --move a:7001,b:7001 --without c`,
 		Args: usage(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
+			// Otherwise the replicas would be sent to the default of --etcd, a loopback address.
 			if len(move) > 0 && !cmd.Flags().Changed("etcd") {
 				return usageError{errors.New("--move requires --etcd")}
 			}
@@ -41,6 +42,8 @@ This command requires an operator certificate: see --tls.`,
 					return err
 				}
 				replicas := view.Replicas
+				// Replicas that still use the old endpoints have not registered in this etcd, so
+				// ask those in --move instead.
 				if len(move) > 0 {
 					if replicas, err = g.moveReplicas(ctx, move); err != nil {
 						return err
@@ -50,6 +53,8 @@ This command requires an operator certificate: see --tls.`,
 					return err
 				}
 				fmt.Fprintf(cmd.OutOrStdout(), "re-attached group %s\n", g.name)
+				// An excluded replica may have done the pending work, so that has become dead
+				// letters.
 				if len(without) > 0 {
 					fmt.Fprintf(cmd.OutOrStdout(), "start the excluded replicas, and check for work that is held "+
 						"back: understudyctl dead-letters list %s\n", g.name)

@@ -91,6 +91,8 @@ func newGet(flags *globalFlags) *cobra.Command {
 		Example: `  understudyctl get bank accounts alice`,
 	}
 	return (&sourceFlags{globalFlags: flags}).command(cmd, 2, 2, func(s source, args []string) error {
+		// args are TABLE and KEY. The typed KEY can mean several stored keys, so getRow probes the
+		// table for the one that has a row.
 		r, err := getRow(tableProbe{cmd.Context(), s, args[0]}, args[1])
 		if err != nil {
 			return err
@@ -118,7 +120,9 @@ and moving slots. --timeout applies to each page. For one consistent state, scan
 	cmd.Flags().StringVar(&after, "after", "", "start after the row with this `key`, in the form that scan prints")
 	cmd.Flags().UintVar(&limit, "limit", 100, "print at most `N` rows; 0 prints all")
 	return (&sourceFlags{globalFlags: flags}).command(cmd, 1, 2, func(s source, args []string) error {
-		// Resolve the typed forms of --after and KEY to stored keys.
+		// Resolve the typed forms of --after and KEY to stored keys. That needs reads of the table,
+		// args[0]: a topic's event is shown like a row but stored differently, which asRowKey
+		// resolves, and KEY can have several meanings.
 		probe := tableProbe{cmd.Context(), s, args[0]}
 		start, err := asRowKey(probe, keytext.Parse(after))
 		if err != nil {
@@ -126,6 +130,8 @@ and moving slots. --timeout applies to each page. For one consistent state, scan
 		}
 
 		var key string
+		// Join yields the optional KEY, or "". findParent returns the meaning that has rows below
+		// it, or "" if none has.
 		if text := strings.Join(args[1:], ""); text != "" {
 			if key, err = findParent(probe, text); err != nil {
 				return err
@@ -143,6 +149,7 @@ and moving slots. --timeout applies to each page. For one consistent state, scan
 			return printJSON(cmd.OutOrStdout(), r)
 		})
 		if more {
+			// Exact returns a text that --after parses back to this very key.
 			fmt.Fprintf(cmd.ErrOrStderr(), "more rows follow; pass --after %s, or --limit 0\n",
 				quoteForShell(keytext.Exact(string(last))))
 		}
@@ -244,8 +251,11 @@ func decodeRow(d *schema.Decoder, table string, stored *pb.InspectResponse_Row) 
 		r.ValueBase64 = stored.GetValue()
 		r.Error = err.Error()
 	} else if tables.IsTimerTable(table) {
+		// A timer lists the keys that its handler locks. They are bytes, which JSON shows in
+		// base64.
 		r.Value = withTextKeys(r.Value)
 	}
+	// Timers and one-way calls store their times in microseconds, so add them in readable form.
 	r.rowTimes = timesOf(table, stored.GetValue())
 	return r
 }
@@ -260,6 +270,8 @@ func scanRows(
 	// first up to end remain to be read.
 	first := 0
 	end := slot.Count
+	// The row at a key (Exact) and the rows below it are all in that key's slot. A scan of the
+	// whole table resumes in the slot of After.
 	if len(req.Key) > 0 || req.Exact {
 		first = int(slot.Of(string(req.Key)))
 		end = first + 1
@@ -267,6 +279,7 @@ func scanRows(
 		first = int(slot.Of(string(req.After)))
 	}
 	for emitted := uint(0); first < end; {
+		// MaxRows is the largest page that a replica returns.
 		req.Limit = inspect.MaxRows
 		if limit > 0 {
 			// The limit may be reached at the end of one group's slots. Then ask the next group for
@@ -282,6 +295,7 @@ func scanRows(
 			req.Slots = nil
 			next = end
 			// The rows of a group table belong to no slot, so a walk by slots cannot find them.
+			// Such a table is one of the library's, of which each group has its own.
 			if owners != nil && tables.IsGroupTable(req.Table) {
 				return fmt.Errorf("each group has its own table %s; name a group, or pass --replica", req.Table)
 			} else if owners != nil {
@@ -308,6 +322,7 @@ func scanRows(
 		}
 		for _, stored := range page.GetRows() {
 			emitted++
+			// This is the extra row, which only shows that more follow.
 			if limit > 0 && emitted > limit {
 				return true, nil
 			}

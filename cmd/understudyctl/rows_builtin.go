@@ -24,6 +24,7 @@ type rowTimes struct {
 // returns the zero value for a row of any other table.
 func timesOf(table string, value []byte) (times rowTimes) {
 	format := func(us int64) string { return time.UnixMicro(us).UTC().Format(time.RFC3339Nano) }
+	// An outbox holds the one-way calls that await delivery. A call without a time shows none.
 	if tables.IsOutboxTable(table) {
 		if call := new(pb.OneWayCall); proto.Unmarshal(value, call) == nil && call.GetPostedAt() != 0 {
 			times.PostedAt = format(call.GetPostedAt())
@@ -36,7 +37,8 @@ func timesOf(table string, value []byte) (times rowTimes) {
 	timer := new(pb.Timer)
 	switch {
 	case proto.Unmarshal(value, timer) != nil: // the row reports that error
-	// A dead letter is never due, so its field DueUs holds the time at which it became one.
+	// A timer that has failed finally is a dead letter. It is never due, so its field DueUs holds
+	// the time at which it became one.
 	case timer.GetDead():
 		times.DeadSince = format(timer.GetDueUs())
 	default:
@@ -50,6 +52,8 @@ func timesOf(table string, value []byte) (times rowTimes) {
 func withTextKeys(timer json.RawMessage) json.RawMessage {
 	var fields map[string]json.RawMessage
 	var keys [][]byte
+	// The keys are those that the timer's handler locks. JSON omits the field if there are none,
+	// which fails the second Unmarshal.
 	if json.Unmarshal(timer, &fields) != nil || json.Unmarshal(fields["keys"], &keys) != nil {
 		return timer
 	}
