@@ -149,6 +149,8 @@ func (t *Turn) storeReply() {
 	// late duplicate could succeed after the task has refunded.
 	code := codes.Code(t.reply.Code())
 	isBug := retry.PromisesNothing(code) && t.isRepeatable()
+
+	// Entries of an earlier protocol have stored such errors, and must replay alike.
 	if isBug && t.idempotent.IsOfTask() && t.protocol >= format.TaskErrorProtocol {
 		return
 	}
@@ -166,18 +168,22 @@ func (t *Turn) storeReply() {
 		t.reply.SetTrailer("grpc-retry-pushback-ms", "-1")
 	}
 
-	// Omit the order number, because a repeated reply gets that of the retry.
+	// Omit the order number and the message ID, because a repeated reply gets those of the retry.
+	// Encoding cannot fail, because Reply.Sanitize has validated the handler's reply.
 	stored := *t.reply
 	stored.OrderNum = 0
-	p, _ := replies.ToProto(orderstate.MessageID{}, &stored) // validated by Sanitize
+	p, _ := replies.ToProto(orderstate.MessageID{}, &stored)
 	encoded, _ := Marshal(p)
 
-	// A record belongs to the slot of its call's row key. If an upgrade has changed the method's
-	// key option during the turn, a retry has another slot, so let the record match any.
+	// A record belongs to the slot of its call's row key, which is the unit that moves between
+	// shards. If an upgrade has changed the method's key option during the turn, a retry has
+	// another slot, so let the record match any.
 	call := *t.idempotent
 	if t.hasOutdatedKeys() {
 		call.SetAnySlot()
 	}
+
+	// retentionEntry supplies the time from which the record ages.
 	t.m.idempotent.Put(&call, t.retentionEntry(t.step.orderNum), encoded)
 }
 

@@ -21,7 +21,9 @@ import (
 // (MaxComputedGrowth), and not on the exact bytes (ComputedGrowth).
 //
 // The allowance is the growth that a turn's entry permits without asking the primary. The reserve
-// is space above the quota, and a call's quota.Class sets how much of it the call may use.
+// is space above the quota, and a call's quota.Class sets how much of it the call may use. A
+// higher class may use more. Turn.flags returns what the primary has recorded in the turn's entry:
+// the allowance, and the flags Exceeded and StopEffects. Turn.grant reserves space if there is any.
 
 // A quotaError refuses a call that has had no side effect. Every replica must produce the same
 // reply, so it mentions neither sizes nor what this release declares.
@@ -72,24 +74,25 @@ func (t *Turn) needsSpace(tx *tables.Tx, allowance int, late bool) (r quota.Requ
 	// effects. Neither applies if the turn holds the space already.
 	if late && int64(r.Growth) > t.growth.space.reserved.Load() {
 		t.method.growth.ObserveLate()
-		r.Class = max(r.Class, quota.Accepted)
+		r.Class = max(r.Class, quota.Accepted) // the lowest class for work that has begun
 	}
 
 	// A call from the group's own outbox frees its row there once it succeeds. Favor it if it adds
 	// no more than that. If it were refused, an outbox that has filled the state could never drain.
 	if t.origin == FromOwnOutbox && r.Growth <= tables.OutboxFootprint(len(t.body.Payload)) {
-		r.Class = quota.OwnOutbox
+		r.Class = quota.OwnOutbox // the highest class
 	}
 	return r, true
 }
 
 // indexLayouts returns the indexes with which the turn's writes are measured.
 //
-// If only this replica runs the handler (HasRun or PrimaryOnly), it can use those that its release
-// declares. If all replicas run it, they must measure alike, and so use those of the group's schema
-// record (t.growth.indexes), although that omits views before format.CarryProtocol. The test is
-// HasRun and not Method.Ordinary, because a method that is ordinary in this release still runs on
-// every replica if another release has logged its request.
+// If only this replica runs the handler, it can use those that its release declares. That is so for
+// a primary-only handler, and for an ordinary one, which the primary runs before it orders the call
+// (HasRun). If all replicas run it, they must measure alike, and so use those of the replicated
+// schema (t.growth.indexes), even in a group of an older protocol, whose schema omits views. The
+// test is HasRun and not Method.Ordinary, because a method that is ordinary in this release still
+// runs on every replica if another release has logged its request.
 func (t *Turn) indexLayouts() []*pb.IndexLayout {
 	if t.HasRun() || t.method.PrimaryOnly {
 		return t.m.app.Release().GetIndexLayouts()
@@ -110,9 +113,10 @@ func (t *Turn) allowsEffect(tx *tables.Tx) bool {
 // quota refuses the call. Until then a refusal is harmless, because a rollback undoes the whole
 // call.
 //
-// One-way calls do not count as side effects, so each of a series is checked as the first. A
-// request for space parks the turn, so calls to other groups make no further request once the turn
-// has been granted one.
+// e.Call is set if e is a call to another group, and t.growth.effects counts the side effects so
+// far. A one-way call only adds a row to the outbox and does not count, so each of a series is
+// checked as the first. A request for space parks the turn, so calls to other groups make no
+// further request once the turn has been granted one.
 func (t *Turn) admitEffect(ctx context.Context, e *turn.Effect) {
 	switch {
 	case t.growth.effects > 0: // it is too late for a harmless refusal
@@ -150,6 +154,8 @@ func (t *Turn) admitWrites(ctx context.Context) {
 
 	t.growth.granted = withoutViews
 	t.growth.hasGrant = true
+
+	// The primary has reserved the space with its grant. Let the backups count it too.
 	t.growth.space.reserve(r.Growth) // a backup may take over before the turn ends
 }
 
@@ -285,6 +291,8 @@ func (r *primaryRun) reportGrowth(g *turnGrowth) {
 // admitWrites drops a streaming handler's buffered writes and aborts the call, if the quota refuses
 // them. The transaction stays usable, so that the handler can clean up.
 func (st *Stream) admitWrites() {
+	// t is the turn of the log entry that is running the handler. st.turn is the handler's own
+	// environment, which lasts for the whole stream.
 	t := st.runtime.current
 	f := t.flags()
 	tx := st.turn.Tx
@@ -308,8 +316,8 @@ func (st *Stream) admitWrites() {
 		return
 	}
 
-	t.growth.refused = true
-	st.refused = true
+	t.growth.refused = true // the primary reports the refusal when the turn ends
+	st.refused = true       // later sends fail, or they could announce the dropped writes
 	st.rollback()
 	st.abort(quotaError{st.Method.Name})
 }

@@ -59,6 +59,7 @@ func (s *Server) contextRemedy(m *executor.Method) string {
 		return "let replica.WithOrdinaryHandlers cover it instead of declaring it primary-only (in an existing " +
 			"group, stop all replicas gracefully for that change, or roll out a new method in its place)"
 	case s.app.Ordinary.IsEnabled:
+		// The service has ordinary handlers, so the author has exempted this one.
 		return "let replica.WithOrdinaryHandlers cover it instead of naming it in replica.WithDeterministic"
 	default:
 		return "make it ordinary with replica.WithOrdinaryHandlers, or server.WithOrdinaryHandlers for server.Main"

@@ -44,6 +44,9 @@ var (
 // context: reads (stock_read.go), and writes with an ordinary handler (stock_write.go).
 //
 // It is also the context of the interceptors and the handler, with the client's metadata and peer.
+//
+// A stock client is a plain gRPC client, and its entry replica is the one that it has connected to.
+// That replica forwards the call to the primary's peer port, which has a Server of its own.
 type delegatedCall struct {
 	context.Context
 	method     *executor.Method
@@ -64,7 +67,9 @@ type delegatedCall struct {
 
 type delegatedCallKey struct{}
 
-// isDelegated reports whether ctx belongs to a call that the peer listener has admitted.
+// isDelegated reports whether ctx belongs to a call that the peer listener has admitted. Such a
+// call passes the client port's chain only for the user's interceptors, and must not be admitted
+// again there.
 func isDelegated(ctx context.Context) bool { return ctx.Value(delegatedCallKey{}) != nil }
 
 // decodeReader decodes the values of forward.ReaderKey. There is none if the entry replica's
@@ -102,7 +107,9 @@ func (s *Server) beginDelegated(
 		return nil, errInterceptorsDiffer
 	}
 
-	// This replica would take all callers for one, who could then share an idempotency key.
+	// The entry replica has left it to this one to identify the caller of a write. Without a
+	// Principal function, this replica would take all callers for one, who could then share an
+	// idempotency key.
 	if reader.IsWrite && reader.Unverified && s.public.config.Principal == nil {
 		return nil, errInterceptorsDiffer
 	}
@@ -113,6 +120,8 @@ func (s *Server) beginDelegated(
 		return nil, errInterceptorsDiffer
 	}
 
+	// The marks say whether a write is a retry, is from a task, or requires an idempotency key.
+	// Read them now, before delegatedMetadata or an interceptor removes their keys.
 	marks := retryMarksOf(func(key string) []string { return reader.Metadata[key] })
 	client := s.peers.Decode(reader.Peer)
 	ctx := peer.NewContext(metadata.NewIncomingContext(rpc, delegatedMetadata(rpc, reader.Metadata)), client)
@@ -128,6 +137,8 @@ func delegatedMetadata(rpc context.Context, sent metadata.MD) metadata.MD {
 	isTrusted := func(key string, _ []string) bool {
 		return strings.HasPrefix(key, "understudy-") && key != wire.GroupKey && key != wire.CallIDKey
 	}
+
+	// Copy sent only if there is a key to remove.
 	md := sent
 	for key, values := range sent {
 		if isTrusted(key, values) {
@@ -137,6 +148,8 @@ func delegatedMetadata(rpc context.Context, sent metadata.MD) metadata.MD {
 		}
 	}
 
+	// withValues copies md if it sets a key. FirstMessageEntry has the row key that the entry
+	// replica has found in a stream's first message.
 	md = withValues(md, wire.GroupKey, metadata.ValueFromIncomingContext(rpc, wire.GroupKey)...)
 	streamKey := metadata.ValueFromIncomingContext(rpc, method.FirstMessageEntry)
 	return withValues(md, method.FirstMessageEntry, streamKey...)
@@ -146,6 +159,8 @@ func delegatedMetadata(rpc context.Context, sent metadata.MD) metadata.MD {
 // only this call.
 func (s *Server) runDelegated(d *delegatedCall, serve func() error) error {
 	return s.protect(d.method, func() error {
+		// The stats handlers are those of the client port. protect converts a panic to an error.
+		// The inner one lets them see the end of a call that has panicked.
 		d.tag(s.public.transport.Stats, d.client)
 		err := s.protect(d.method, serve)
 		d.end(err)
@@ -241,6 +256,9 @@ func (s *Server) serveDelegated(
 	if err != nil { // a stats handler may have panicked after the handler had replied
 		reply = nil
 	}
+
+	// The handler and the interceptors have set their metadata on d.response; see Value.
+	// forwardMetadata fails if that metadata would break the RPC between the replicas.
 	header, trailer := d.response.take()
 	if err := forwardMetadata(rpc, header, trailer); err != nil {
 		return nil, err
@@ -253,9 +271,12 @@ func (s *Server) serveDelegated(
 // none.
 func (s *Server) interceptDelegated(d *delegatedCall, c *call, req any, info *grpc.UnaryServerInfo) (any, error) {
 	if !d.unverified || s.public.onlyInterceptor.Load() {
-		return d.turn(d, s, c, req)
+		return d.turn(d, s, c, req) // d is also the call's context
 	}
 
+	// The flag makes the call check that the interceptors have not changed its request.
+	// protectGoroutine lets a panic pass to them, unless one has called the handler on another
+	// goroutine, where it would crash the process.
 	c.setFlag(intercepted)
 	return s.public.unaryChain(d, req, info, func(ctx context.Context, req any) (reply any, err error) {
 		err = protectGoroutine(s.app, d.method, func() (err error) {
@@ -286,6 +307,8 @@ func (d *delegatedCall) turn(ctx context.Context, s *Server, c *call, req any) (
 		delete(i.Caller, forward.ReaderKey)
 	}
 
+	// turnAs executes the call with i in place of c.invocation. A write first needs its log message
+	// rebuilt with that caller.
 	if c.isReadOnly() {
 		return c.turnAs(ctx, req, &i)
 	}
@@ -295,6 +318,8 @@ func (d *delegatedCall) turn(ctx context.Context, s *Server, c *call, req any) (
 // serveForwardedStream serves an RPC of a forwarded streaming call that has been admitted. Only a
 // call that the entry replica takes for a read has forward.ReaderKey. If it is unverified,
 // executing it as a write could bypass the interceptors.
+//
+// serveStream runs the method's handler, and ignores its first argument, the service.
 func (s *Server) serveForwardedStream(_ any, admitted grpc.ServerStream) (err error) {
 	c := admitted.(*serverStream)
 	m := c.method
@@ -315,10 +340,12 @@ func (s *Server) serveForwardedStream(_ any, admitted grpc.ServerStream) (err er
 		return err
 	}
 	if !c.delegated.unverified {
+		// The entry replica has run the interceptors.
 		return s.runDelegated(c.delegated, func() error { return serveStream(nil, c) })
 	}
 
-	// An interceptor may call its handler on another goroutine.
+	// Run the client port's interceptors. One may call its handler on another goroutine, so the
+	// handler must recover its own panics.
 	handler := func(_ any, chain grpc.ServerStream) error {
 		return s.protect(m, func() error { return serveStream(nil, chain) })
 	}

@@ -52,8 +52,8 @@ func EndStream(stream interface{ SetTrailer(metadata.MD) }, err error) error {
 }
 
 // pushBack converts a rejection for overload (an *admission.Error) to its status. It counts the
-// rejection in m, which may be nil, and passes setTrailer the delay before a retry. It returns any
-// other error unchanged.
+// rejection in the statistics of m, which is nil until the replica has started, and passes
+// setTrailer the delay before a retry. It returns any other error unchanged.
 func pushBack(m *member.State, err error, setTrailer func(metadata.MD)) error {
 	e, ok := errors.AsType[*admission.Error](err)
 	if !ok {

@@ -43,7 +43,8 @@ var (
 		"give replica.WithPrincipal a function that returns the token's user")
 )
 
-// keyRefusal returns the error for a call whose idempotency key other users could share.
+// keyRefusal returns the error for a call whose idempotency key other users could share. Its type
+// marks it as the library's rejection, which no server interceptor can mask.
 func keyRefusal(cause, remedy string) error {
 	return &member.RejectedError{Code: codes.FailedPrecondition, Text: "understudy: the call has an idempotency " +
 		"key, but " + cause + ", so another user with the same key would receive its reply; " + remedy}
@@ -95,6 +96,7 @@ func (c *Config) checkKeyOwner(ctx context.Context, caller metadata.MD) error {
 // A service without a Principal function refuses all idempotency keys. Reads and streams store no
 // reply under one.
 func (s *Server) checkCallersOfMetadata() error {
+	// ListsMetadata is set if the author has listed keys with replica.WithIncomingMetadata.
 	acceptsKeysOfUnknownUsers := s.config.Principal != nil && s.config.Callers == UnstatedCallers
 	if !s.config.ListsMetadata || !acceptsKeysOfUnknownUsers {
 		return nil

@@ -32,7 +32,7 @@ func (w *keyedWrite) begin() error {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if w.isConcluded {
-		return status.FromContextError(context.Canceled).Err()
+		return status.FromContextError(context.Canceled).Err() // the RPC has ended
 	}
 	w.unsettled++
 	return nil

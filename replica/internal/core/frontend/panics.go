@@ -53,7 +53,8 @@ func setMetadataOfPanic(rpc context.Context, header, trailer metadata.MD) {
 
 // passesPanic reports whether a panic of the call's handler unwinds through the server's
 // interceptors, so that a recovery interceptor sees it. That of any other handler becomes the
-// call's error at once.
+// call's error at once. Every replica runs a deterministic handler, and must log the same error
+// without them. IsIntercepted is set if the user has interceptors.
 func (c *call) passesPanic() bool {
 	m := c.invocation.Method
 	isInterceptedRead := m.ReadOnly && c.invocation.IsIntercepted

@@ -193,7 +193,8 @@ func (s *Server) checkSupported(m *executor.Method) error {
 	return nil
 }
 
-// checkDeclarations returns an error if an option names an unknown method or service.
+// checkDeclarations returns an error if an option names an unknown method or service, or if one
+// name is declared both deterministic and primary-only.
 func (s *Server) checkDeclarations() error {
 	var errs []error
 	for _, name := range slices.Sorted(maps.Keys(s.config.Methods)) {
@@ -202,6 +203,8 @@ func (s *Server) checkDeclarations() error {
 				fmt.Errorf("replica: an option names %q, which is not a replicated method or service", name))
 		}
 	}
+
+	// Exempt has the names given to replica.WithDeterministic. Tasks are among the timers.
 	for _, name := range s.app.Ordinary.Exempt {
 		if s.app.Method(name) == nil && !s.services[name] && s.app.Catalog().Timers[name] == nil {
 			errs = append(errs, fmt.Errorf(
@@ -210,7 +213,8 @@ func (s *Server) checkDeclarations() error {
 
 		// A name that is both deterministic and primary-only would silently be primary-only, and so
 		// could not make a writing nested call. It is no conflict if a deterministic service has
-		// single primary-only methods.
+		// single primary-only methods. m.PrimaryOnly covers a method, and s.config.Methods a whole
+		// service.
 		m := s.app.Method(name)
 		isPrimaryOnlyMethod := m != nil && m.PrimaryOnly
 		if isPrimaryOnlyMethod || s.config.Methods[name].PrimaryOnly {

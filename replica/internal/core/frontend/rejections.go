@@ -28,16 +28,16 @@ func rejectionIn(err error) error {
 	if err == nil {
 		return nil
 	}
-	if rejected, ok := errors.AsType[*member.RejectedError](err); ok {
+	if rejected, ok := errors.AsType[*member.RejectedError](err); ok { // as from a former primary
 		return rejected
 	}
-	if shed, ok := errors.AsType[*admission.Error](err); ok {
+	if shed, ok := errors.AsType[*admission.Error](err); ok { // overload
 		return shed
 	}
-	if failure, ok := errors.AsType[forward.Failure](err); ok {
+	if failure, ok := errors.AsType[forward.Failure](err); ok { // of a forwarded call
 		return failure
 	}
-	if errors.Is(err, executor.ErrOverShare) {
+	if errors.Is(err, executor.ErrOverShare) { // the caller holds too much memory
 		return executor.ErrOverShare
 	}
 	return nil
@@ -67,6 +67,7 @@ func rejectionOf(reply *replies.Reply) error {
 // primary has rejected the call for overload, it wraps err, so that rejectionIn recognizes it. The
 // error's details alone do not show that, because a handler may return the error of another group.
 // So it also requires the trailer with the delay before a retry, where -1 means never.
+// admission.HasInfo checks the details.
 func markShedding(err error, trailer metadata.MD) error {
 	hasPushback := slices.ContainsFunc(trailer[wire.PushbackKey], func(ms string) bool { return ms != "-1" })
 	if hasPushback && admission.HasInfo(err) {
@@ -76,7 +77,9 @@ func markShedding(err error, trailer metadata.MD) error {
 }
 
 // errorForInterceptors returns the error of reply as the server's interceptors receive it, or nil.
-// That is the handler's own Go error, if that is still known and reveals no reserved field.
+// That is the handler's own Go error (Cause), if that is still known and needs no redaction.
+// RedactReply removes the protobuf fields that this release has reserved, so that their old values
+// do not reach clients. It returns reply itself if it changes nothing.
 func errorForInterceptors(m *executor.Method, reply *replies.Reply) error {
 	redacted := m.RedactReply(reply)
 	if reply.Cause != nil && redacted == reply {
@@ -143,6 +146,8 @@ func (s *Server) guardStockStream(ss grpc.ServerStream, run func() error) error 
 		return run()
 	}
 
+	// An interceptor may replace the context, so only the original one identifies the RPC. The
+	// outermost call owns the entry.
 	rpc := originalContext(ss.Context()).Done()
 	last, isNested := s.rejections.LoadOrStore(rpc, new(lastRejection))
 	if !isNested {
@@ -161,6 +166,9 @@ func (s *Server) guardStockStream(ss grpc.ServerStream, run func() error) error 
 // overload, it also tells the client how long to wait before a retry.
 func (s *Server) passStockError(ss grpc.ServerStream, err error) error {
 	rejection := pushBack(s.member.Load(), rejectionIn(err), ss.SetTrailer)
+
+	// There is an entry only while guardStockStream runs the user's interceptors. Storing nil
+	// removes the rejection of an attempt that one of them has retried.
 	if last, ok := s.rejections.Load(originalContext(ss.Context()).Done()); ok {
 		last.(*lastRejection).store(rejection)
 	}

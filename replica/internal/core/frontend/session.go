@@ -34,7 +34,7 @@ func (s *Server) Attach(stream grpc.BidiStreamingServer[pb.AttachRequest, pb.Att
 	if err := stream.SendHeader(nil); err != nil {
 		return err
 	}
-	return s.serveSession(stream, nil)
+	return s.serveSession(stream, nil) // nil, because the client is remote
 }
 
 // serveSession serves a client's session stream (Attach) until it ends. The caller must then cancel
@@ -50,7 +50,7 @@ func (s *Server) serveSession(stream sessionStream, local *LocalStream) error {
 		return err
 	}
 	defer arrival.Free()
-	if err := s.authenticateStream(ctx, cancel); err != nil {
+	if err := s.authenticateStream(ctx, cancel); err != nil { // cancels ctx once the credentials expire
 		return err
 	}
 
@@ -67,11 +67,14 @@ func (s *Server) serveSession(stream sessionStream, local *LocalStream) error {
 			"check that each replica advertises its own address", s.config.Replica, dialed)
 	}
 
+	// Wait until this replica has joined the group. m is its protocol state for one incarnation,
+	// which ends when the replica has to join again.
 	m, err := s.awaitState(ctx)
 	if err != nil {
 		return err
 	}
 	if err := checkFirst(m, first); err != nil {
+		// EndStream converts err to a status, and puts a rejection's reason in the trailer.
 		return EndStream(stream, err)
 	}
 
@@ -82,7 +85,8 @@ func (s *Server) serveSession(stream sessionStream, local *LocalStream) error {
 		return errWrongListener
 	}
 
-	// From here on, cs accounts for the stream's memory, so do not count it twice.
+	// From here on, cs accounts for the stream's memory, so do not count it twice. cs is the
+	// protocol's side of the stream, which it can end with cancel.
 	arrival.Free()
 	cs, err := m.NewSessionStream(hello, admission.HostOf(connectionOf(ctx)), rpcSize(ctx)+proto.Size(hello), cancel)
 	if err != nil {
@@ -92,6 +96,8 @@ func (s *Server) serveSession(stream sessionStream, local *LocalStream) error {
 	if !cs.Local {
 		cs.TakeInflow = s.prober.Inflow(ctx).Take // tells a slow connection from a dead one
 	}
+
+	// calls serves the unary calls that the client multiplexes on this stream.
 	calls := newMuxServer(ctx, s, cs, hello)
 	calls.local = local
 
@@ -111,6 +117,8 @@ func (s *Server) serveSession(stream sessionStream, local *LocalStream) error {
 		received <- err
 	}()
 
+	// Attach binds the stream to its session. Detach leaves the session open, so that the client
+	// can reconnect.
 	defer cs.Detach()
 	if err := cs.Attach(ctx); err != nil {
 		cancel(err)

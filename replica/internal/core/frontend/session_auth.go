@@ -11,13 +11,14 @@ var errNoSessionAuth = errors.New("replica: the server has interceptors, but ses
 // the replicas' memory, and withhold requests from the backups to delay other clients. It must
 // be called after Check.
 func (s *Server) CheckSessionAuth() error {
-	if s.config.Authenticate != nil {
+	if s.config.Authenticate != nil { // set by replica.WithSessionAuth
 		return nil
 	}
 
 	// A chain is nil if the server lacks even the library's interceptor, which fails every call, or
 	// if Check could not read it from the gRPC server, and has logged a warning. Neither shows that
-	// the user has interceptors.
+	// the user has interceptors. The flags onlyInterceptor and onlyStreamInterceptor mean that a
+	// chain has only the library's.
 	hasUnary := s.unaryChain != nil && !s.onlyInterceptor.Load()
 	hasStream := s.streamChain != nil && !s.onlyStreamInterceptor.Load()
 	if hasUnary || hasStream {

@@ -28,8 +28,9 @@ type LocalStream struct {
 	trailer metadata.MD
 }
 
-// AttachLocal opens a stream that ends with ctx at the latest. s must be the result of
-// NewForwarded. find returns the requests of the stream's calls.
+// AttachLocal opens a stream that ends with ctx at the latest. s must be the peer port's server,
+// the result of NewForwarded. find looks up a call of the stream by its ID, so that the description
+// of its stock client is read from memory, and need not be encoded.
 func (s *Server) AttachLocal(ctx context.Context, find forward.FindDelegated) *LocalStream {
 	// As over a socket, the calls must not inherit the values of the client's context.
 	streamCtx, cancel := context.WithCancel(metadata.NewIncomingContext(context.Background(), metadata.MD{}))
@@ -43,6 +44,7 @@ func (s *Server) AttachLocal(ctx context.Context, find forward.FindDelegated) *L
 		served:    make(chan struct{}),
 	}
 	go func() {
+		// The second argument marks the session as local, and gives its calls access to find.
 		l.err = s.serveSession(localServerStream{l}, l)
 		stop()
 		cancel()

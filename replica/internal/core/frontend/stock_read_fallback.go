@@ -25,8 +25,10 @@ func (c *stockCall) forwardUnverified(req any, info *grpc.UnaryServerInfo) (any,
 		return reply, err
 	}
 
+	// Run this replica's chain, whose handler forwards the call again. protect converts a panic to
+	// an error. The handler needs its own, because an interceptor may call it on another goroutine.
 	m := c.invocation.Method
-	var refused atomic.Bool // an interceptor may call its handler on another goroutine
+	var refused atomic.Bool
 	handler := func(ctx context.Context, req any) (reply any, err error) {
 		err = c.server.protect(m, func() (err error) {
 			reply, err = c.serveIntercepted(ctx, req, inPlaceOfPrimary)
@@ -44,6 +46,9 @@ func (c *stockCall) forwardUnverified(req any, info *grpc.UnaryServerInfo) (any,
 	if refused.Load() {
 		return c.serve(c.rpc, atPrimary)
 	}
+
+	// conclude restores a rejection by the library that the interceptors have masked, and keeps
+	// them from refusing a write that may commit.
 	return c.conclude(reply, err)
 }
 
@@ -55,6 +60,8 @@ func (s *Server) forwardUnverifiedStream(
 	srv any, ss grpc.ServerStream, m *executor.Method, info *grpc.StreamServerInfo,
 	chain grpc.StreamServerInterceptor,
 ) error {
+	// The first attempt passes only the library's interceptor, which admits the stream.
+	// passStockError prepares an error for the interceptors, and saves a rejection by the library.
 	backlog := new(requestBacklog)
 	err := s.interceptStream(srv, ss, info, func(_ any, ss grpc.ServerStream) error {
 		return s.passStockError(ss, s.serveStockStream(m, ss, atPrimary, backlog))
@@ -63,6 +70,9 @@ func (s *Server) forwardUnverifiedStream(
 		return err
 	}
 
+	// The second attempt passes the whole chain, and is the last, so it keeps no backlog.
+	// guardStockStream restores the saved rejection if an interceptor masks it. protect converts a
+	// panic to an error, also in the handler, which may run on another goroutine.
 	handler := func(_ any, ss grpc.ServerStream) error {
 		err := s.protect(m, func() error { return s.serveStockStream(m, ss, inPlaceOfPrimary, nil) })
 		return s.passStockError(ss, err)
