@@ -40,6 +40,9 @@ func (x *Index[V]) Page(
 // it.
 func (t *Table[V]) page(ctx context.Context, q tables.Query, req tables.PageRequest, opts []ScanOption) ([]V, string) {
 	applyScanOptions(&q, opts)
+
+	// t.tx returns the handler's transaction. An error fails that, and with it the call. Page
+	// decodes each row into a message from t.newValue, so each is a V.
 	messages, next := t.tx(ctx).Page(q, req, t.newValue)
 
 	rows := make([]V, len(messages))

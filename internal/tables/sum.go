@@ -13,6 +13,10 @@ import (
 
 // This file implements the totals that a sum keeps for each group of rows.
 //
+// A sum is an index whose entries are totals. Its depth is the number of leading key segments that
+// the rows of a group share. A slot is the unit in which rows move between shards. A view is one
+// version of all rows and index entries.
+//
 // At depth 0, a group has rows in many slots, and a shard stores some that it does not own while a
 // move copies or deletes them. The group's totalEntry covers all stored rows, and a read subtracts
 // the slotTotalEntry of each slot that is stored but not owned. Between moves there is no such
@@ -38,11 +42,12 @@ const totalSize = 32
 func newTotal(s slot.ID, amount int64) total {
 	// The checksum must tell equal amounts in different slots apart. So hash the slot to an odd
 	// weight that is unrelated to those of the other slots.
-	const multiplier = 0x9e3779b97f4a7c15
+	const multiplier = 0x9e3779b97f4a7c15 // 2^64 divided by the golden ratio, as in Fibonacci hashing
 	weight := (uint64(s) + 1) * multiplier
 	weight = (weight^weight>>32)*multiplier | 1
 
-	// high extends the amount's sign. The last term makes a row count even if its amount is 0.
+	// high extends the amount's sign. The checksum's last term makes it depend on the row's slot
+	// even if the amount is 0.
 	return total{count: 1, high: uint64(amount >> 63), low: uint64(amount),
 		checksum: weight*uint64(amount) + bits.ReverseBytes64(weight)}
 }
@@ -85,17 +90,20 @@ func decodeTotal(b []byte) total {
 
 // slotTotalID returns the ID of the entry with slot s's part of a total. group is that total's ID.
 func slotTotalID(group rowID, s slot.ID) rowID {
+	// The ID is that of the total with another kind, followed by the slot. The constant capacity
+	// keeps a typical ID on the stack while it is built.
 	b := append(make([]byte, 0, 128), group...)
 	b[kindOffset] = byte(slotTotalEntry)
 	return rowID(binary.BigEndian.AppendUint16(b, uint16(s)))
 }
 
-// slotOfTotal returns the slot of a slotTotalEntry.
+// slotOfTotal returns the slot of a slotTotalEntry. slotTotalID has put it in the last two bytes.
 func slotOfTotal(id rowID) slot.ID { return slot.ID(id[len(id)-2])<<8 | slot.ID(id[len(id)-1]) }
 
 // isTotalOfAllSlots reports whether id is that of a total of depth 0, whose rows can be in any
 // slot.
 func isTotalOfAllSlots(c *Catalog, id rowID) bool {
+	// Only the ID of an index entry, as opposed to a row, has a kind and a declaring index.
 	return id.isEntry() && id.kind() == totalEntry && c.declarationOf(id).Depth == 0
 }
 
@@ -117,19 +125,21 @@ func (v *view) addSummedSlot(s slot.ID) {
 // removeSummedSlots records that the given slots have no rows, so that reads need not subtract
 // them.
 func (s *DB) removeSummedSlots(slots *slot.Set) {
+	// s.live is the current view. Changing it needs both mutexes, because commits hold only mu to
+	// read it, and lookups only viewMu.
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.viewMu.Lock()
 	defer s.viewMu.Unlock()
 	if s.live.summed != nil {
-		s.forkIfRead()
+		s.forkIfRead() // a view with readers must not change, so continue in a copy
 		s.live.summed = new(without(s.live.summed, slots))
 	}
 }
 
 // without returns the slots of all that are not in some.
 func without(all, some *slot.Set) (rest slot.Set) {
-	for i := range rest {
+	for i := range rest { // a slot.Set is a bitmap of words
 		rest[i] = all[i] &^ some[i]
 	}
 	return rest
@@ -139,6 +149,7 @@ func without(all, some *slot.Set) (rest slot.Set) {
 // the given slots, or of all if they are nil. A nil v is the current view.
 func (s *DB) ownedTotal(v *view, group rowID, owned *slot.Share) []byte {
 	// A move changes the total and its parts concurrently, so read all of them under one lock.
+	// beginLookup takes that lock only for the current view, because the others do not change.
 	v, isLocked := s.beginLookup(v)
 	defer s.endLookup(isLocked)
 
@@ -152,23 +163,26 @@ func (s *DB) ownedTotal(v *view, group rowID, owned *slot.Share) []byte {
 	return t.encode()
 }
 
-// Totals iterates over the groups that q selects in a sum. It yields their values as the Type of
-// the Func. A sum that does not fit an int64 fails the transaction.
+// Totals iterates over the groups that q selects in a sum. It yields the values that identify each
+// group, as the Go type that the sum declares (Func.Type), with the group's total. A sum that does
+// not fit an int64 fails the transaction.
 func (tx *Tx) Totals(q Query) iter.Seq2[any, Total] {
 	return func(yield func(any, Total) bool) {
-		c, err := tx.open(q)
+		c, err := tx.open(q) // c is a cursor over the entries of the totals
 		if err != nil {
 			tx.Fail(err)
 			return
 		}
 		defer tx.close(c)
 
+		// An empty ID means that the scan has ended, or that the transaction has failed.
 		for r := tx.next(c); r.id != ""; r = tx.next(c) {
 			t := decodeTotal(r.value)
 			if t.count == 0 { // all rows of the group are in other shards
 				continue
 			}
 
+			// After the prefix that all IDs of the scan share, an ID holds the group's values.
 			group := c.index.decodeValues(string(r.id[len(c.prefix):]))
 			if !t.fitsInt64() {
 				tx.Fail(status.Errorf(codes.OutOfRange,

@@ -26,7 +26,7 @@ var errCannotFetch = status.Error(codes.FailedPrecondition,
 // UseState must be called before the handler uses rows or the time. It forbids a later
 // understudy.Fetch, which would unlock the keys, and fails the call during one.
 func (t *Turn) UseState() {
-	if t.Fetcher != nil {
+	if t.Fetcher != nil { // otherwise the handler cannot call Fetch
 		t.Fetcher.UseState()
 	}
 }
@@ -45,5 +45,7 @@ func (t *Turn) Fetch(f func()) error {
 	case t.Tx.CheckOpen() == nil: // otherwise the answer could not be used
 		t.Fetcher.Fetch(f)
 	}
+
+	// Every failure above, including one inside Fetcher.Fetch, is now the transaction's error.
 	return t.Tx.CheckOpen()
 }

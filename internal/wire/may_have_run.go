@@ -42,6 +42,7 @@ func MayHaveRunOf(caller map[string][]string) MayHaveRun {
 // each possible mark, and with none. A callee may have executed it in any of those forms before the
 // caller's loss of data. The result is nil if the request has no mark.
 func WithOtherMarks(request []byte) (forms [][]byte) {
+	// The metadata is a prefix of the request. A malformed one has no mark.
 	caller, message, err := SplitMetadata(request)
 	if err != nil || MayHaveRunOf(caller) == FirstRun {
 		return nil
@@ -49,7 +50,7 @@ func WithOtherMarks(request []byte) (forms [][]byte) {
 
 	// The first value of MessageKey identifies the call, and stays. FirstRun has no second value.
 	id := caller[MessageKey][0]
-	earlier := maps.Clone(caller)
+	earlier := maps.Clone(caller) // SplitMetadata may share its result between requests
 	for _, mark := range []MayHaveRun{FirstRun, TasksMayHaveRun, ForeignCallsMayHaveRun, AllCallsMayHaveRun} {
 		earlier[MessageKey] = []string{id, string(mark)}
 		if mark == FirstRun {

@@ -53,9 +53,9 @@ func MetadataPrefix(md metadata.MD) ([]byte, error) {
 	size := 0
 	for key, values := range md {
 		keys = append(keys, key)
-		size += 1 + protowire.SizeBytes(metadataEntrySize(key, values))
+		size += 1 + protowire.SizeBytes(metadataEntrySize(key, values)) // the entry's tag has one byte
 	}
-	slices.Sort(keys)
+	slices.Sort(keys) // equal metadata must have equal bytes
 
 	b := make([]byte, 0, len(metadataTag)+protowire.SizeBytes(size))
 	b = append(b, metadataTag...)
@@ -132,6 +132,7 @@ var principals = principalCache{seed: maphash.MakeSeed()}
 // PrincipalMetadata returns metadata that has only the given principal. Like the result of
 // SplitMetadata, it may be shared.
 func PrincipalMetadata(name string) metadata.MD {
+	// Encode the entry only to look it up in the cache, whose keys are the encoded bytes.
 	values := []string{name}
 	b := make([]byte, 0, 1+protowire.SizeBytes(metadataEntrySize(PrincipalKey, values)))
 	md, _ := principals.decode(appendMetadataEntry(b, PrincipalKey, values)) // the entry is well formed

@@ -14,10 +14,14 @@ import (
 
 // Status implements pb.AdminServer.
 func (s *server) Status(ctx context.Context, req *pb.StatusRequest) (*pb.StatusResponse, error) {
+	// The caller may expect a replica of another group, which had this address before.
 	if err := s.checkGroup(req.GetGroup()); err != nil {
 		return nil, err
 	}
 	s.node.RefreshWriteProbe(ctx) // so that the status shows whether etcd accepts writes now
+
+	// Record is the group's membership record, as this replica last saw it. s.status returns a
+	// replica.Status, a plain struct that Encode copies into the message.
 	resp := &pb.StatusResponse{Replica: new(pb.ReplicaStatus), Record: encodeRecord(s.node.Record())}
 	protostruct.Encode(resp.Replica, s.status())
 	return resp, nil

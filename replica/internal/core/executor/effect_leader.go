@@ -136,15 +136,19 @@ func (t *Turn) startEffects(l *leader) {
 			continue
 		}
 
-		// Tell the effect whether it may have been performed already: by the primary of an earlier
-		// epoch, or in entries that a forced recovery or a restore has lost (MayHaveRun). first is
-		// set until the turn has received a result, and exempts the effect from the quota for
-		// results.
+		// first is set until the turn has received a result, and exempts the effect from the quota
+		// for results. execution is the ID under which the crash guard blames the turn if the
+		// effect kills the process.
 		a := attempt{t: t, p: p, leader: l, first: t.effects.resultBytes == 0, execution: t.currentExecution()}
+
+		// Tell the effect whether it may have been performed already. MayHaveRun covers the entries
+		// that a forced recovery or a restore has lost. Retry also covers an earlier primary: the
+		// turn was replayed from the log, or its entry was first ordered in another epoch.
 		a.mayHaveRun = t.mayHaveRunAtPrimary()
 		a.info.MayHaveRun = a.mayHaveRun.IncludesCalls()
 		a.info.Retry = t.fromLog || uint64(t.entry.First) != l.epoch || a.info.MayHaveRun
 
+		// The effect ends with the tenure, or earlier if the turn calls p.cancel.
 		ctx, cancel := context.WithCancel(l.ctx)
 		p.leader = l
 		p.cancel = cancel
@@ -249,22 +253,26 @@ func (a attempt) freeQuota() int {
 // perform carries out the side effect or the call to another group, and returns the result to log.
 // It returns nil if ctx or the primary's epoch has ended, so that the next primary must continue.
 func (a attempt) perform(ctx context.Context) *pb.EffectResult {
-	a.info.ID = a.t.effectID(a.p)
-	if a.p.Call == nil {
+	a.info.ID = a.t.effectID(a.p) // the idempotency key, which is the same at every primary
+	if a.p.Call == nil {          // a side effect; Do is the user's function
 		return resultToProto(a.p.Do(ctx, a.info))
 	}
 
 	// A call to another group goes through the sender. That first logs the call's sequence number
 	// (its ticket) if the callee needs it to recognize a repetition.
 	id := nested.CallID{Turn: uint64(a.t.entry.OrderNum), Effect: uint64(a.p.number)}
-	a.info.Track = a.t.m.tracker(&a.t.lock)
+	a.info.Track = a.t.m.tracker(&a.t.lock) // tells the deadlock detector which keys wait for the call
+
+	// p.step is the entry in which the handler made the call. A failure of the call is a part of
+	// res, so err means only that ctx or the epoch has ended.
 	res, err := a.leader.sender.Call(ctx, id, a.p.step, a.p.Effect, a.info)
 	if err != nil {
 		return nil
 	}
 
 	// A one-way call is not sent here, and the result holds its row for the outbox. If the handler
-	// may have made the call before a loss of data, the row becomes a dead letter.
+	// may have made the call before a loss of data, the row becomes a dead letter, which waits for
+	// an operator.
 	if res.OneWay {
 		res.Message = a.t.m.holdBack(a.mayHaveRun, res.Message)
 	}

@@ -32,6 +32,8 @@ func (g *goroutines) spawn(app *App, env *turn.Turn, f func()) (wait func()) {
 	g.mu.Unlock()
 
 	go func() {
+		// protect sets err after a panic or runtime.Goexit. It never returns after Goexit, so the
+		// rest is deferred. err is stored before done is closed, so that a waiter sees it.
 		var err error
 		defer close(done)
 		defer func() {

@@ -19,6 +19,7 @@ type lateUses struct {
 	counts map[string]int64
 }
 
+// add counts a call of the named handler that had a late use.
 func (l *lateUses) add(handler string) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -28,6 +29,7 @@ func (l *lateUses) add(handler string) {
 	l.counts[handler]++
 }
 
+// all returns a copy of the counts.
 func (l *lateUses) all() map[string]int64 {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -38,6 +40,9 @@ func (l *lateUses) all() map[string]int64 {
 // the named handler.
 func (a *App) ReportLateUse(handler string) {
 	a.lateUses.add(handler)
+
+	// A client may be able to repeat the fault, so the log has a rate limit for each handler. The
+	// arguments after that name are attributes. The stack is that of the late goroutine.
 	a.logThrottled(slog.LevelError, "a goroutine has used the state after its handler had returned; it reads "+
 		"nothing, and its writes are lost; wait for it in the handler, or use a Task", handler,
 		"method", handler, "stack", currentStack())
@@ -50,7 +55,7 @@ func putCall(tx *tables.Tx, call tables.Row) error {
 	tx.Lock() // or the commit could come between the write and the check
 	defer tx.Unlock()
 	tx.PutRow(call)
-	return tx.CheckOpen()
+	return tx.CheckOpen() // PutRow does nothing if tx has failed or is closed
 }
 
 // closeTx closes the transaction of a handler that has returned reply.
@@ -58,6 +63,7 @@ func putCall(tx *tables.Tx, call tables.Row) error {
 // A late use after a failure is not reported. The caller expects no writes then, and goroutines
 // routinely outlive the error of a sibling.
 func (a *App) closeTx(tx *tables.Tx, handler string, reply *replies.Reply) {
+	// Close takes the receiver of the report of a late use, or nil for no report.
 	if reply.Status != nil {
 		tx.Close(nil, handler)
 		return

@@ -78,6 +78,7 @@ type Loss struct {
 // BootstrapRows marks the pending work of a new group. The caller must hold the state lock.
 func (m *Machine) BootstrapRows(loss Loss) {
 	for row := range m.markedRows(loss) {
+		// The group has no log yet, so change the rows directly.
 		_ = m.rows.Apply(row.Writes()) // the table is declared
 	}
 }
@@ -87,6 +88,8 @@ func (m *Machine) BootstrapRows(loss Loss) {
 // that mark in the new group. isRestore tells the handlers that BootstrapRows will follow them.
 func (m *Machine) MarkUnfinished() {
 	m.discarded.isRestore.Store(true)
+
+	// The mark is a field of the group's record of losses. Merge keeps the record's other fields.
 	m.discarded.record.Store(numbering.Merge(m.Discarded(), &pb.Discarded{UnfinishedUpTo: uint64(m.Executed())}))
 }
 
@@ -96,7 +99,8 @@ func (m *Machine) MarkUnfinished() {
 func (m *Machine) MarkPendingWork(ctx context.Context, loss Loss) error {
 	// Mark the unfinished calls and streams, whose handlers may have continued in the lost history.
 	// The mark covers all of them and aborts every stream, so a promotion sets it only if one of
-	// the doubtful entries has an unfinished call.
+	// the doubtful entries has an unfinished call. MergeDiscarded logs it in the group's record of
+	// losses. Protocols before PendingWorkProtocol have no such mark.
 	mayHaveEnded := !loss.IsPromotion || m.hasOpenTurn(loss.Entries)
 	if mayHaveEnded && loss.Protocol >= format.PendingWorkProtocol {
 		if err := m.MergeDiscarded(ctx, &pb.Discarded{UnfinishedUpTo: uint64(m.Executed())}); err != nil {
@@ -137,7 +141,7 @@ func (m *Machine) MarkPendingWork(ctx context.Context, loss Loss) error {
 			continue
 		}
 		update.Writes = append(update.Writes, row.Writes()...)
-		if len(update.GetWrites()) < wire.ChunkSize {
+		if len(update.GetWrites()) < wire.ChunkSize { // start a new entry at this size, so that none grows too large
 			continue
 		}
 		if err := flush(); err != nil {
@@ -152,8 +156,8 @@ func (m *Machine) firingTimers() map[[2]string]bool {
 	m.steps.mu.Lock()
 	defer m.steps.mu.Unlock()
 	firing := map[[2]string]bool{}
-	for _, t := range m.steps.open {
-		if t.wake != nil {
+	for _, t := range m.steps.open { // the turns that have begun, and whose handlers have not returned
+		if t.wake != nil { // the turn's entry fires a timer, and names its row
 			firing[[2]string{t.wake.GetTable(), string(t.wake.GetKey())}] = true
 		}
 	}
@@ -193,6 +197,8 @@ func (m *Machine) markedRows(loss Loss) iter.Seq[tables.Row] {
 // recognizes it, or the callee is this group, and has lost the call's effect too.
 func (m *Machine) markCall(row tables.Row, loss Loss) []byte {
 	if !m.app.IsOwnService(nested.DecodeCall(row.Value).GetTarget()) {
+		// MarkMayHaveRun makes the call a dead letter unless it has a ticket. It gets false because
+		// the callee is no shard of this service, so no common restore can release the call.
 		return m.caller.MarkMayHaveRun(row, false)
 	}
 
@@ -206,7 +212,7 @@ func (m *Machine) markCall(row tables.Row, loss Loss) []byte {
 	if mayKeepEffect {
 		mark = wire.AllCallsMayHaveRun
 	}
-	if loss.Protocol >= format.PendingWorkProtocol {
+	if loss.Protocol >= format.PendingWorkProtocol { // earlier protocols have no such mark
 		row.Value = nested.WithMayHaveRun(row.Value, mark)
 	}
 
@@ -224,6 +230,9 @@ func (m *Machine) markCall(row tables.Row, loss Loss) []byte {
 // fired, and holds back a task that may have run under another key.
 func (m *Machine) markTimer(row tables.Row, loss Loss) []byte {
 	timer := tables.DecodeTimer(row.Value)
+
+	// origin.LastTime is the time of the last entry in the state that this machine began with. It
+	// counts too, because the clock behind loss.Now may lag.
 	isOverdue := timer.GetDueUs() <= max(loss.Now, m.origin.LastTime)
 	isTask := m.isTaskTimer(row) // an operator can run a task before it is due
 
@@ -235,9 +244,11 @@ func (m *Machine) markTimer(row tables.Row, loss Loss) []byte {
 	}
 	tables.MarkMayHaveRun(timer)
 
-	// The task itself may have run under another key. For example, its handler has put a random
-	// number into the key, and the former primary has drawn another. The receiver would execute
-	// both. A task with an attempt is exempt, because only a stable one is attempted.
+	// The task itself may have run under another key if a doubtful entry has started it (SetBy).
+	// For example, its handler has put a random number into the key, and the former primary has
+	// drawn another. The receiver would execute both, so HoldBack makes the task a dead letter. A
+	// task with an attempt is exempt, because it is attempted only once no failover can lose its
+	// entry.
 	mayHaveOtherKey := loss.Entries.hasTurn(orderstate.OrderNum(timer.GetSetBy()))
 	if isTask && mayHaveOtherKey && timer.GetAttempts() == 0 {
 		tables.HoldBack(timer)
@@ -248,6 +259,8 @@ func (m *Machine) markTimer(row tables.Row, loss Loss) []byte {
 // wasUnfinished reports whether the call or the stream that began at entry k, and is still open,
 // was open at a loss.
 func (m *Machine) wasUnfinished(k orderstate.OrderNum) bool {
+	// UnfinishedUpTo is the last entry that has survived a loss. k is 0 for a handler that runs
+	// before it has an entry.
 	return k != 0 && uint64(k) <= m.Discarded().GetUnfinishedUpTo()
 }
 
@@ -255,6 +268,8 @@ func (m *Machine) wasUnfinished(k orderstate.OrderNum) bool {
 // A backup that is catching up may know of a loss while it still runs an earlier step, so
 // wasUnfinished alone could differ between replicas.
 func (t *Turn) continuesAfterLoss() bool {
+	// A step runs the handler from its start, or from the result of a side effect, until it returns
+	// or waits again. t.step.orderNum is the entry that has started the step.
 	return t.m.wasUnfinished(t.entry.OrderNum) && !t.m.wasUnfinished(t.step.orderNum)
 }
 
@@ -263,6 +278,8 @@ func (t *Turn) continuesAfterLoss() bool {
 // from a payment ID, and its lost run has received another ID. Its tasks are therefore held back
 // after a loss.
 func (t *Turn) noteOutsideResult(env *turn.Turn) {
+	// Earlier protocols start such tasks at once, and a replay of their entries must do the same. A
+	// task is held back if both fields are set.
 	if env.Protocol >= format.PendingWorkProtocol {
 		env.MayInventKeys = true
 		env.MayHaveRun = env.MayHaveRun || t.continuesAfterLoss()
@@ -275,10 +292,15 @@ func (t *Turn) noteOutsideResult(env *turn.Turn) {
 //
 // A restore needs no such step, because it marks its rows only after all handlers have returned.
 func (t *Turn) holdBackEarlierCalls() {
+	// t.effects is nil until the handler makes a call or a side effect. The rows to change are in
+	// its transaction, which needs tables, and which is dropped if the handler has failed.
 	hasCalls := t.effects != nil && t.env.Tx != nil && t.reply.Status == nil
 	if !hasCalls || !t.continuesAfterLoss() || t.m.discarded.isRestore.Load() {
 		return
 	}
+
+	// posted holds the outbox rows of the handler's one-way calls. Those that it has made since the
+	// loss are dead letters already.
 	for _, row := range t.effects.posted {
 		if !nested.DecodeCall(row.Value).GetDead() {
 			row.Value = t.m.holdBack(wire.AllCallsMayHaveRun, row.Value)
@@ -290,7 +312,7 @@ func (t *Turn) holdBackEarlierCalls() {
 // UnfinishedStreams returns the running streams that were open at a loss. The primary must abort
 // them, as a restore does, because their tasks would be held back for as long as they run.
 func (m *Machine) UnfinishedStreams() (ids []orderstate.MessageID) {
-	if m.Discarded().GetUnfinishedUpTo() == 0 {
+	if m.Discarded().GetUnfinishedUpTo() == 0 { // no loss has left a mark, so spare the walk over all streams
 		return nil
 	}
 	for _, st := range m.streams.all() {
@@ -305,6 +327,8 @@ func (m *Machine) UnfinishedStreams() (ids []orderstate.MessageID) {
 // a loss of data. Every replica decides that alike, and for the whole turn, so a deterministic
 // handler may depend on it.
 func (t *Turn) mayHaveRun() bool {
+	// t.caller is the request's metadata. Earlier protocols ignore a mark there, and a replay of
+	// their entries must too. t.timer is nil, and so has no mark, unless the turn fires a timer.
 	hasMarkedRequest := t.protocol >= format.PendingWorkProtocol && wire.MayHaveRunOf(t.caller) != wire.FirstRun
 	return hasMarkedRequest || tables.MayHaveRun(t.timer) != wire.FirstRun
 }
@@ -315,10 +339,12 @@ func (t *Turn) mayHaveRun() bool {
 // of the handler, so only the primary may act on it.
 func (t *Turn) mayHaveRunAtPrimary() wire.MayHaveRun {
 	began := t.entry.OrderNum
-	if t.stream != nil {
+	if t.stream != nil { // a stream has many turns, and began with the first
 		began = t.stream.openedAt
 	}
 
+	// During a restore, every handler that runs is one that the lost group has left unfinished.
+	// That case comes first, because wasUnfinished would hold for it too.
 	switch {
 	case t.m.discarded.isRestore.Load(): // BootstrapRows will mark the calls to the own service
 		return wire.ForeignCallsMayHaveRun
@@ -346,10 +372,10 @@ func (m *Machine) holdBack(mark wire.MayHaveRun, value []byte) []byte {
 
 		// The call becomes a dead letter below. If an operator retries it, that releases the calls
 		// of its handler, but not its tasks, which may have run under other keys. So leave that
-		// mark.
+		// mark, if the protocol has it.
 		if m.Protocol() >= format.PendingWorkProtocol {
 			value = nested.WithMayHaveRun(value, wire.TasksMayHaveRun)
 		}
 	}
-	return nested.EncodeDead(nested.DecodeCall(value), codes.Unknown)
+	return nested.EncodeDead(nested.DecodeCall(value), codes.Unknown) // Unknown, because the call may have run
 }

@@ -36,6 +36,9 @@ func UnstableAfter(h *orderstate.History, stable orderstate.OrderNum) MayHaveRun
 	e := MayHaveRunEntries{turns: map[orderstate.OrderNum]bool{}}
 	for _, o := range h.Above(stable) {
 		e.turns[o.OrderNum] = true
+
+		// Only a command, an entry of the primary's own, can continue a turn or issue a ticket.
+		// Without its message there is nothing to decode.
 		msg, ok := h.Lookup(o.Message())
 		if !ok || o.Kind != orderstate.Command {
 			continue
@@ -48,6 +51,8 @@ func UnstableAfter(h *orderstate.History, stable orderstate.OrderNum) MayHaveRun
 		if result := c.GetResult(); result != nil {
 			e.turns[orderstate.OrderNum(result.GetTurn())] = true
 		}
+
+		// A ticket is the sequence number by which another group recognizes a repeated call.
 		for _, t := range c.GetCaller().GetIssued() {
 			e.tickets = append(e.tickets, t.GetCall())
 		}
@@ -63,7 +68,7 @@ func UnstableAfter(h *orderstate.History, stable orderstate.OrderNum) MayHaveRun
 // A call to the own service is exempt, because its callee is this group, and has lost the same
 // entries. That does not hold for a shard, whose call may have gone to another shard.
 func (m *Machine) ticketsToClose(e MayHaveRunEntries) (calls []*pb.CallID) {
-	isShard := m.app.owned() != nil
+	isShard := m.app.owned() != nil // only a shard owns slots
 	for _, call := range e.tickets {
 		target, isOpen := m.caller.TicketTarget(call)
 		isForeign := isShard || !m.app.IsOwnService(target)
@@ -79,6 +84,8 @@ func (m *Machine) ticketsToClose(e MayHaveRunEntries) (calls []*pb.CallID) {
 // because those are the same in every execution of one log.
 func (m *Machine) DivergedAfter(agreed orderstate.OrderNum) MayHaveRunEntries {
 	e := m.continuations.after(agreed)
+
+	// unknownTimer is a recent entry that has fired a timer which this replica lacks, or 0.
 	e.firesUnknownTimer = m.unknownTimer.Load() > uint64(agreed)
 	return e
 }
@@ -90,11 +97,13 @@ func (m *Machine) DivergedAfter(agreed orderstate.OrderNum) MayHaveRunEntries {
 // A row that has moved here from another shard names an entry of that shard. It may be reported
 // needlessly, but no entry of e has created it.
 func (m *Machine) mayHaveOtherKey(row tables.Row, e MayHaveRunEntries) bool {
+	// A row of the outbox is a one-way call. Its key identifies the call, and contains its entry.
 	if tables.IsOutboxTable(row.Table) {
 		_, hasTicket := m.caller.TicketTarget(&pb.CallID{Row: []byte(row.Key)})
 		return !hasTicket && e.hasTurn(nested.EntryOf(row.Key))
 	}
 
+	// Any other row is a timer, which is also how a task is stored. SetBy is the turn that set it.
 	timer := tables.DecodeTimer(row.Value)
 	return timer.GetAttempts() == 0 && e.hasTurn(orderstate.OrderNum(timer.GetSetBy()))
 }
@@ -105,7 +114,7 @@ func (m *Machine) mayHaveOtherKey(row tables.Row, e MayHaveRunEntries) bool {
 func (m *Machine) hasOpenTurn(e MayHaveRunEntries) bool {
 	m.steps.mu.Lock()
 	defer m.steps.mu.Unlock()
-	for began := range m.steps.open {
+	for began := range m.steps.open { // the unfinished turns, by their first entries
 		if e.hasTurn(began) {
 			return true
 		}
@@ -161,7 +170,7 @@ func (cs *continuations) after(k orderstate.OrderNum) MayHaveRunEntries {
 
 	// A dropped continuation may follow k. Its turn began at most maxDistance entries earlier.
 	if cs.lastDropped > k {
-		e.from -= min(cs.maxDistance, k)
+		e.from -= min(cs.maxDistance, k) // e.from must stay above 0, which means no range
 	}
 	for _, c := range cs.recent {
 		if c.entry > k {

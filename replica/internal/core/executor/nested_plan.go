@@ -17,8 +17,12 @@ import (
 func (m *Machine) planCall(
 	ctx context.Context, method string, call turn.NestedCall, info turn.EffectInfo,
 ) (oneWay []byte, isOneWay bool, _ error) {
+	// Register the connection. A row of the outbox names only the called group, and the sender
+	// looks that name up among the registered connections.
 	m.app.Callees.Add(call.Callee())
 
+	// Plan learns from the callee's method options how to call it. The zero plan means that the
+	// call is safe to repeat.
 	switch plan, err := m.sender().Plan(ctx, call, info); {
 	case err != nil:
 		return nil, false, err

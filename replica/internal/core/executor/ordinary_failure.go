@@ -31,8 +31,8 @@ func (m *Method) IsOneWayCall(caller metadata.MD) bool {
 	return m.OneWay || len(caller[wire.MessageKey]) > 0
 }
 
-// isIntercepted reports whether the turn belongs to an RPC whose result passes through server
-// interceptors of the user's. That of a timer does not.
+// isIntercepted reports whether the turn belongs to an RPC (t.live) whose result passes through
+// server interceptors of the user's. That of a timer does not.
 func (t *Turn) isIntercepted() bool { return t.live != nil && t.live.IsIntercepted }
 
 // checkFailure runs when the handler has returned. It returns nil if r.reply can be logged as it
@@ -40,9 +40,13 @@ func (t *Turn) isIntercepted() bool { return t.live != nil && t.live.IsIntercept
 // see the error first, or the error needs no entry.
 func (r *ordinaryRun) checkFailure() error {
 	t := r.t
+
+	// The mark of setOwnError is a key in the trailer, which UserTrailer removes.
 	r.reply.Trailer = r.reply.UserTrailer() // or a handler could forge the mark that bypasses the interceptors
 
-	// A failed table operation fails the call, even if the handler has returned a response.
+	// A panic in a goroutine of understudy.Go, or a failed table operation, fails the call even if
+	// the handler has returned a response. Sanitize makes the error valid UTF-8 and limits its
+	// size.
 	if err := cmp.Or(r.panicError(), t.env.Tx.Err()); err != nil {
 		r.reply.SetError(err)
 		r.reply.Sanitize(t.method.Name) // the error may quote a key
@@ -63,7 +67,8 @@ func (r *ordinaryRun) checkFailure() error {
 		return nil
 	}
 
-	// Unknown and Internal promise the caller nothing, so only other codes need an entry. Without
+	// Any code but Unknown and Internal tells the caller that the call was refused, or may be
+	// retried. Such a promise needs an entry, as does each failure of a one-way call. Without
 	// interceptors the result is known already, so this turn can log it.
 	needsEntry := !retry.PromisesNothing(codes.Code(r.reply.Code())) || t.method.IsOneWayCall(t.caller)
 	if needsEntry && !t.isIntercepted() {
@@ -79,17 +84,18 @@ func (r *ordinaryRun) hideWaitError() {
 	r.waiting = new(r.reply)
 	r.reply = replies.Reply{}
 	r.setOwnError(wire.ErrWaitNotLogged)
-	r.reply.WaitMs = r.waiting.WaitMs
+	r.reply.WaitMs = r.waiting.WaitMs // the timeout of RetryOnChange, which setting an error clears
 }
 
 // LiveReply returns the reply of a handler that has returned RetryOnChange, for the RPC that has
 // run it. That is the logged reply, unless hideWaitError has replaced it with a placeholder.
 func (t *Turn) LiveReply() *replies.Reply {
-	if t.run == nil || t.run.waiting == nil {
+	if t.run == nil || t.run.waiting == nil { // t.run is nil unless this replica ran the handler as an ordinary one
 		return t.reply
 	}
 
-	// Complete the real reply as the turn has completed the logged one.
+	// Complete the real reply as the turn has completed the logged one: with its entry, and with
+	// whether its code allows a retry, given that the handler's writes were rolled back.
 	live := t.run.waiting
 	live.OrderNum = t.reply.OrderNum
 	live.Retryable = retry.IsTemporary(codes.Code(live.Code()), retry.RolledBack)
@@ -101,13 +107,13 @@ func (t *Turn) LiveReply() *replies.Reply {
 // inconsistent rows. So its own error counts only if it reports the end of the context.
 func (r *ordinaryRun) failAfterTimeout() error {
 	failed := &FailedRun{r.reply}
-	failed.Reply.WaitMs = 0
+	failed.Reply.WaitMs = 0 // even after RetryOnChange, the call must not wait
 
 	switch code := codes.Code(r.reply.Code()); {
 	case code == codes.DeadlineExceeded, code == codes.Canceled: // keep the handler's error
-	case r.ctx.rpc.Err() != nil:
+	case r.ctx.rpc.Err() != nil: // the RPC's own context has ended
 		failed.Reply.SetError(r.ctx.rpc.Err())
-	default:
+	default: // the library's limit on the handler's time has passed
 		failed.Reply.SetError(errHandlerTimeout(r.t.method.Name))
 	}
 	return failed
@@ -128,6 +134,9 @@ func (r *ordinaryRun) setOwnError(err error) {
 // interceptOnce calls a writing handler through the replicated interceptors. It fails the call if
 // they run the handler twice, or hide its failure. They share the handler's transaction, so they
 // would commit two runs, or a failed one.
+//
+// Unlike the server's interceptors, the replicated ones (m.interceptor) run inside the turn,
+// wherever the handler does.
 func (m *Method) interceptOnce(
 	ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler,
 ) (any, error) {

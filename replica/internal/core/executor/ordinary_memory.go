@@ -16,10 +16,14 @@ import (
 func (r *ordinaryRun) awaitOutcomes(ctx context.Context) error {
 	t := r.t
 	for t.m.hasTooManyOutcomes() {
-		// The waiting outcomes pass the semaphore one at a time, so it also serves to queue behind
-		// them. stop and start free and regain the processor. start gets false, so that the call
-		// does not wait a second time for the credit that limits new entries.
+		// A handler needs one of a limited number of processor tokens, which stop frees and start
+		// regains. start gets false, so that the call does not wait a second time for the credit
+		// that limits new entries.
 		t.stop()
+
+		// The waiting outcomes pass this semaphore of the current primary one at a time; see
+		// awaitLogSpace. Acquiring and releasing it thus queues behind them. t.wait also ends the
+		// wait with the primary's epoch.
 		semaphore := t.m.leading.Load().largeResult
 		err := t.wait(ctx, func(ctx context.Context) error {
 			select {
@@ -52,6 +56,9 @@ func (m *Machine) hasTooManyOutcomes() bool {
 // discarded.
 func (r *ordinaryRun) awaitLogSpace(rpc context.Context) error {
 	t := r.t
+
+	// r.message is the encoded entry, and addedBytes is its size without the request. A small
+	// outcome is exempt from the limits.
 	if r.addedBytes() <= maxSmallResult {
 		return nil
 	}
@@ -69,6 +76,7 @@ func (r *ordinaryRun) awaitLogSpace(rpc context.Context) error {
 	// or a one-way call (ordersEveryFailure), because the next one would overtake it.
 	mayRefuse := t.arrival.Sheddable && !t.ordersEveryFailure()
 	if mayRefuse && bytesAhead > int64(t.m.Ledger.Memory.Limit()) {
+		// Share gives memory as the reason, and SharePushback is the delay before a retry.
 		return admission.Reject(admission.Share, admission.SharePushback,
 			"the outcomes that wait for the backups have %d bytes; the writes of %s were discarded; retry later",
 			bytesAhead, t.method.Name)
@@ -76,6 +84,9 @@ func (r *ordinaryRun) awaitLogSpace(rpc context.Context) error {
 
 	t.stop() // another handler can use the processor meanwhile
 	semaphore := t.m.leading.Load().largeResult
+
+	// t.wait also ends the wait with the primary's epoch. AwaitLogSpace gives up after a while, and
+	// the outcome then proceeds anyway, so only the end of ctx is an error.
 	return waitError(t.wait(rpc, func(ctx context.Context) error {
 		select {
 		case semaphore <- struct{}{}:

@@ -80,12 +80,14 @@ func (rt *runTable) watchAll() {
 }
 
 // slow returns the runs that held their keys both now and at the previous call, oldest first. It is
-// a part of Machine.SlowTurns, which a watchdog calls periodically. A run in understudy.Fetch
-// blocks nobody, and is omitted. The others are reported as parked, because they delay no
-// checkpoint.
+// a part of Machine.SlowTurns, which a watchdog calls periodically. A run in understudy.Fetch has
+// unlocked its keys, so it blocks nobody, and is omitted. The others are reported as Parked, like a
+// turn that waits for a side effect, because they too delay no checkpoint.
 func (rt *runTable) slow() (slow []SlowTurn) {
 	rt.mu.Lock()
 	defer rt.mu.Unlock()
+
+	// A run has no entry of its own, so r.after, the last entry when it began, stands in for one.
 	byAge := func(a, b *ordinaryRun) int { return cmp.Compare(a.after, b.after) }
 	for _, r := range slices.SortedFunc(maps.Keys(rt.runs), byAge) {
 		marks := rt.runs[r]

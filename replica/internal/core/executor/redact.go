@@ -38,6 +38,8 @@ func (m *Method) RedactReply(r *replies.Reply) *replies.Reply {
 	if m.rollsBack {
 		status = replies.WithRollbackText(status, m.Name)
 	}
+
+	// Redaction only removes bytes, and each step returns its argument if it changes nothing.
 	if len(payload) == len(r.Payload) && status == r.Status {
 		return r
 	}

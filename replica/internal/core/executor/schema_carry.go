@@ -21,7 +21,8 @@ import (
 
 // RemembersReleases reports whether the schema record lists the releases that the group has run, so
 // that it can be rolled back to them. That needs tables: otherwise an earlier release would drop
-// the service's new state from its snapshots.
+// the service's new state from its snapshots. It also needs CarryProtocol, the first protocol whose
+// record has that list.
 func (m *Machine) RemembersReleases() bool {
 	return m.HasTables() && m.Protocol() >= format.CarryProtocol
 }
@@ -31,19 +32,21 @@ func (m *Machine) declarations() *pb.Schema {
 	if m.RemembersReleases() {
 		return m.app.Release()
 	}
-	return schema.BeforeCarryProtocol(m.app.Release())
+	return schema.BeforeCarryProtocol(m.app.Release()) // omits the request types and the computed indexes
 }
 
 // PrimarySchema returns what this release must merge into the schema record to become the primary:
 // its own declarations, the tables that it carries, and the release that it replaces.
 func (m *Machine) PrimarySchema() *pb.Schema {
 	// Only tables with rows need to be carried. A shard keeps even the empty ones, because a move
-	// may bring their rows.
+	// may bring their rows. Only a shard owns slots. MarkRows notes the answer for each table in a
+	// copy of the record.
 	isShard := m.app.owned() != nil
 	record := schema.MarkRows(m.app.record.Load(), func(table string) bool {
 		return isShard || m.rows.HasRows(table)
 	})
 
+	// Add the record's tables that this release lacks, so that the record keeps listing them.
 	release := schema.Carry(record, m.declarations())
 
 	// Record the release that this one replaces, so that the group can be rolled back to it.
@@ -57,7 +60,7 @@ func (m *Machine) PrimarySchema() *pb.Schema {
 // carry the unknown rows, and creates the stand-ins for the unknown methods if the group has run
 // this release before.
 func (a *App) followRecord(record *pb.Schema) {
-	a.tables.SetCarried(schema.CarriedTables(record, a.Release()))
+	a.tables.SetCarried(schema.CarriedTables(record, a.Release())) // empty unless MayCarry holds
 
 	var standIns map[string]*Method
 	if schema.MayCarry(record, a.Release()) {
@@ -75,6 +78,8 @@ func (a *App) newStandIns(record *pb.Schema) map[string]*Method {
 		return nil
 	}
 
+	// The record describes the request type of each method that has a key and is ordinary. Only the
+	// primary runs an ordinary handler, and its entry holds the outcome.
 	requests := schema.RequestTypes(record.GetKeyedRequests())
 	standIns := map[string]*Method{}
 	for _, o := range lacked {
@@ -82,7 +87,8 @@ func (a *App) newStandIns(record *pb.Schema) map[string]*Method {
 
 		// A stand-in must find the same keys as the primary, because they determine the slot under
 		// which the call's idempotency key is stored. With another slot, that key would stay behind
-		// when the rows move to another shard, and a retry would run again there.
+		// when the rows move to another shard, and a retry would run again there. A read is exempt,
+		// because its entry locks no keys. SetKey resolves the key's fields in the request type.
 		if len(o.GetKey()) > 0 && !m.ReadOnly {
 			request := requests[m.Name]
 			if request == nil || m.SetKey(o.GetKey(), request) != nil {
@@ -103,7 +109,7 @@ func (a *App) loggedMethod(name string, hasOutcome bool) *Method {
 	}
 
 	standIns := a.standIns.Load()
-	if standIns == nil {
+	if standIns == nil { // followRecord has not run
 		return nil
 	}
 	m := (*standIns)[name]
@@ -122,7 +128,7 @@ func (a *App) loggedMethod(name string, hasOutcome bool) *Method {
 // loggedTimer returns the method with which to execute an entry that fires a timer, or nil if this
 // release cannot execute it.
 func (m *Machine) loggedTimer(w *pb.Wake) *Method {
-	name, _ := tables.TimerOf(w.GetTable(), string(w.GetKey()))
+	name, _ := tables.TimerOf(w.GetTable(), string(w.GetKey())) // w names the timer's row
 	if method := m.app.timerMethods()[name]; method != nil {
 		return method
 	}
@@ -133,11 +139,11 @@ func (m *Machine) loggedTimer(w *pb.Wake) *Method {
 	if needsHandler || !m.rows.IsCarried(tables.TimerTable(name)) {
 		return nil
 	}
-	return &Method{Name: tables.TimerTable(name)}
+	return &Method{Name: tables.TimerTable(name)} // a timer's method is named after its table
 }
 
-// isTaskTimer reports whether the timer in row belongs to a task. If this release does not declare
-// the timer, the group's schema record tells.
+// isTaskTimer reports whether the timer in row belongs to an understudy.Task, which is stored as a
+// timer. If this release does not declare the timer, the group's schema record tells.
 func (m *Machine) isTaskTimer(row tables.Row) bool {
 	if !m.rows.IsCarried(row.Table) {
 		return m.rows.Catalog().TaskOf(row.Table) != nil
