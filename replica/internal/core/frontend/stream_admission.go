@@ -20,9 +20,14 @@ import (
 // interceptStream is the library's stream interceptor. It admits the calls of replicated methods,
 // and passes other streams through. It serves the library's own streams, Attach and View, without
 // the later interceptors; Config.Authenticate protects them instead.
+//
+// A stock client is one without the library. The replica to which it connects, its entry replica,
+// forwards its calls to the primary's peer port.
 func (s *Server) interceptStream(
 	srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler,
 ) error {
+	// Attach carries a client's session, and View the group's membership. protocolStream makes
+	// their messages pass through a codec that the user has forced on the server.
 	if info.FullMethod == pb.Connection_Attach_FullMethodName {
 		return s.Attach(
 			&grpc.GenericServerStream[pb.AttachRequest, pb.AttachResponse]{ServerStream: s.protocolStream(ss)})
@@ -41,13 +46,17 @@ func (s *Server) interceptStream(
 			return s.interceptLibraryStream(srv, ss, m, handler)
 		}
 
-		// Count a stock client's stream against the memory limit, and authenticate it. handler runs
-		// the later interceptors, and then forwards the stream to the primary.
+		// Count a stock client's stream against the memory limit, and authenticate it, because it
+		// has no authenticated session. handler runs the later interceptors, and then forwards the
+		// stream to the primary.
 		err := s.arriveStock(ss.Context())
 		if err == nil {
 			defer s.endArrival(ss.Context())
 			err = s.admitStock(ss.Context(), connectionOf(ss.Context()))
 		}
+
+		// The interceptors must not mask an error that asks the client to retry. passStockError
+		// saves such an error, and guardStockStream returns a saved one in place of theirs.
 		if err != nil {
 			return s.passStockError(ss, err)
 		}
@@ -97,9 +106,10 @@ func (s *Server) decodeBefore(chain grpc.StreamServerInterceptor) grpc.StreamSer
 		info.IsClientStream = m.ClientStreams
 		info.IsServerStream = m.ServerStreams
 
-		// A stock client sends the application's messages as they are. Its interceptors run either
-		// at the primary (forwardsUnverified) or here, where guardStockStream keeps them from
-		// masking an error with which the library asks for a retry.
+		// A stock client sends the application's messages as they are. If the primary runs its
+		// interceptors, as it normally does for a read, forward it before they have verified the
+		// caller. Otherwise they run here, where guardStockStream keeps them from masking an error
+		// with which the library asks for a retry.
 		if s.isStock(ss.Context()) {
 			if s.forwardsUnverified(ss.Context(), m) {
 				return s.forwardUnverifiedStream(srv, ss, m, info, chain)

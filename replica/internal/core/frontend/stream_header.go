@@ -62,8 +62,10 @@ func (c *serverStream) SendHeader(md metadata.MD) error {
 }
 
 // compressorHeader returns the metadata that names the compressor which the server has selected for
-// the responses, or nil without compression.
+// the responses, or nil without compression. The client needs it to apply its receive limit, and
+// gRPC does not reveal it there.
 func (c *serverStream) compressorHeader() metadata.MD {
+	// The RPC is from another replica, which has forwarded a read of a client without the library.
 	if c.delegated != nil {
 		return nil // the interceptors of a forwarded read cannot select one
 	}

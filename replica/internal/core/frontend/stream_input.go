@@ -108,13 +108,15 @@ func (c *serverStream) receive() error {
 // flow control credits. RecvMsg returns only the former.
 func (c *serverStream) RecvMsg(v any) error {
 	err := c.recvRequest(v)
-	c.rejection.recordIfAny(err) // an interceptor's wrapper may mask it
+
+	// Save an error that asks the client to retry, because an interceptor's wrapper may mask it.
+	c.rejection.recordIfAny(err)
 	return err
 }
 
 // recvRequest reads the application's next request into v.
 func (c *serverStream) recvRequest(v any) error {
-	if c.method.ReadOnly {
+	if c.method.ReadOnly { // its requests are not logged, and come from a queue
 		return c.recvReadOnly(v)
 	}
 
@@ -159,7 +161,7 @@ func (c *serverStream) recvRequest(v any) error {
 		if err := c.order(c.ServerStream.Context(), &c.in); err != nil {
 			return err
 		}
-		signal(c.wake) // let the RPC's goroutine flush
+		signal(c.wake) // let the RPC's goroutine send what the handler has produced
 	}
 }
 
@@ -310,6 +312,10 @@ func (c *serverStream) deliver(ctx context.Context, r *member.Request, in *strea
 	if err := c.authorize(&in.input); err != nil {
 		return err
 	}
+
+	// A stream's input has no rank among the calls that wait for a change (0), no signed sender
+	// that may exceed the state quota (FromAnyone), and no decoded unary call (nil). t is the
+	// handler's turn, which holds its locks until EndTurn.
 	t, err := r.PrepareAndOrder(ctx, 0, executor.FromAnyone, nil)
 	if err != nil {
 		return err

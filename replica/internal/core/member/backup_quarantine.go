@@ -41,7 +41,8 @@ var ErrQuarantined = errors.New("replica: the replica is quarantined")
 func (m *State) Quarantined() bool { return m.Quarantine.Evidence().IsQuarantined() }
 
 // mustKeepLog reports whether the journal must keep its log, and not replace it with a checkpoint.
-// After a mismatch (e.State), only the log can rebuild the correct state.
+// e.State is set if this replica's output has differed from the primary's. Only the log can then
+// rebuild the correct state.
 func (m *State) mustKeepLog() bool {
 	e := m.Quarantine.Evidence()
 

@@ -54,6 +54,7 @@ func (m *State) canPause() bool {
 }
 
 // followsServingPrimary reports whether this replica is connected to a primary that serves.
+// m.upstream is the replication stream from the primary, or nil without one.
 func (m *State) followsServingPrimary() bool { return m.upstream != nil && m.upstream.serving }
 
 // Pause pauses execution for a comparison that the primary of epoch e has requested, and returns

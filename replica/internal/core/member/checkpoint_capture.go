@@ -237,7 +237,8 @@ func (c *Captured) AwaitConfirmed(ctx context.Context) error {
 
 	switch c.confirm {
 	case ConfirmOtherBuild:
-		// A donor waits only if it is a backup that runs another binary than the primary.
+		// A donor, which sends the snapshot to a peer, waits only if it is a backup that runs
+		// another binary than the primary. bk.live is its comparison with the primary's digests.
 		if bk := m.backup(); bk == nil || bk.live.SameBuild() {
 			return nil
 		}
@@ -247,24 +248,25 @@ func (c *Captured) AwaitConfirmed(ctx context.Context) error {
 	}
 
 	for {
-		// If the incarnation has ended, use what its last role had confirmed.
+		// If this replica is stopping or restarting, use what its last role had confirmed.
 		role := m.role
 		if e, ok := role.(stopped); ok {
 			role = e.role
 		}
 
-		// Only a backup has a primary to compare its output with.
+		// Only a backup has a primary to compare its output with. Covers reports whether that is
+		// done up to the snapshot's last entry.
 		bk, isBackup := role.(*backup)
 		isCompared := !isBackup || bk.live.Covers(c.Executed())
 		switch {
-		case m.mustKeepLog():
+		case m.mustKeepLog(): // the state may have diverged, and only the log could rebuild it
 			return ErrQuarantined
 		case role.stable() >= minStable && isCompared:
 			return nil
 		case ctx.Err() != nil || m.ctx.Err() != nil:
 			return errUnconfirmed
 		}
-		_ = m.awaitChange(ctx, PollInterval/10)
+		_ = m.awaitChange(ctx, PollInterval/10) // unlocks mu; the next iteration checks ctx
 	}
 }
 

@@ -120,7 +120,7 @@ func (m *State) Verify(r verify.Result) {
 		return
 	}
 
-	if r.IsSkipped {
+	if r.IsSkipped { // an operator has skipped the entry's handler
 		m.acceptSkip(r.OrderNum)
 	}
 
@@ -141,17 +141,18 @@ func (m *State) Verify(r verify.Result) {
 
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if m.ctx.Err() != nil { // the end of the incarnation may have interrupted the handler
+	if m.ctx.Err() != nil { // the replica is stopping or restarting, which may have interrupted the handler
 		return
 	}
 
-	// Nothing can show whether this entry has diverged, so a promotion must assume that it has.
+	// No checksum was recorded, and no primary will send a digest. Nothing can show whether this
+	// entry has diverged, so an operator's promotion of this replica must assume that it has.
 	if want == verify.NoChecksum && !m.followsServingPrimary() {
 		m.Quarantine.Use(func(q *verify.Quarantine) { q.AddUnverified(r.OrderNum) })
 	}
 
-	// The entry may have revealed such a stream. Wake the goroutine that then fetches the primary's
-	// state.
+	// The entry may have revealed a stream that could not be resumed. Wake the goroutine that then
+	// fetches the primary's state (a resync).
 	if m.needsResync() {
 		m.notify(changes{state: true})
 	}
@@ -164,7 +165,9 @@ func (m *State) Verify(r verify.Result) {
 	}
 
 	// Judge tolerates some differences, such as the same bytes in another order. v.Mismatch is then
-	// nil.
+	// nil. HasTables tells it that the checksums cover the writes too, and LiveFollows that a
+	// digest will decide about an entry without a checksum. m.recovered is the last entry that came
+	// from a journal.
 	v, reordered := m.replay.Judge(verify.Replayed{Result: r, Want: want, Executed: m.Executor.Executed(),
 		HasTables:   m.Executor.HasTables(),
 		FromJournal: uint64(r.OrderNum) <= m.recovered.Load(), LiveFollows: m.primaryWillCompare(r.OrderNum)})
@@ -188,7 +191,7 @@ func (m *State) Verify(r verify.Result) {
 		m.Log.Error("replay does not match the original execution; quarantining this replica",
 			"order_num", uint64(r.OrderNum), "method", r.Method, "mismatch", v.Mismatch.Detail)
 	}
-	m.quarantineChanged()
+	m.quarantineChanged() // tells the journal, the primary and the waiters
 }
 
 // acceptSkip is called after an operator has skipped a crashing handler in entry k. That handler

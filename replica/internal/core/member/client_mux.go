@@ -96,9 +96,11 @@ type heldReply struct {
 	to  *SessionStream
 }
 
-// Reply queues r now, or as soon as it may be sent. It does not block, and queues nothing once
-// ctx has ended.
+// Reply queues r now, or as soon as it may be sent. It does not block, and queues nothing once ctx
+// has ended. r answers a multiplexed call, which is one that has arrived on the session's stream
+// instead of as an RPC.
 func (cs *SessionStream) Reply(ctx context.Context, r MuxReply) {
+	// Split a large reply into chunks, so that it does not delay the small ones.
 	r.size = sizeOfReply(r.Reply)
 	if r.size > wire.ChunkSize && !cs.Local { // within a process, chunks would only cost a copy
 		r.chunks = wire.SplitReply(r.Reply)
@@ -117,12 +119,12 @@ func (cs *SessionStream) Reply(ctx context.Context, r MuxReply) {
 	}
 
 	// The reply is not safe to send yet, so hold it. Ask the backups to acknowledge at once only if
-	// some held reply waits for them, and not merely for the lease, for example.
+	// some held reply waits for them, and not merely for the primary's lease, for example.
 	m.held.list = append(m.held.list, heldReply{r, ctx, cs})
 	m.held.needAcks = m.held.needAcks || !r.output().isReplicated()
 
-	// The stream is corked during a batch of calls. Uncork then requests replication once for the
-	// whole batch.
+	// requestCopies flushes the journal, and asks for those acknowledgements, which are otherwise
+	// batched. During a batch of calls the stream is corked, and Uncork does that once for all.
 	cs.cork.held = cs.cork.active
 	if !cs.cork.active {
 		m.requestCopies(m.held.needAcks)

@@ -103,16 +103,17 @@ func (cs *SessionStream) takeReplies() (more bool) {
 		return false
 	}
 
-	// The lease may have expired while the replies were queued. Any other error means that this
-	// replica is no longer the primary, and completeBatch then rejects the calls.
+	// Each reply was safe to send when it was queued, so check only what applies to the whole
+	// batch. errPending means that the primary's lease has expired since. Any other error means
+	// that this replica is no longer the primary, and completeBatch then rejects the calls.
 	decision := pendingOutput{Primary: cs.m.primary()}.checkSend(muxBatch)
 	if errors.Is(decision, errPending) {
 		cs.awaitLease()
 		return false
 	}
 
-	// Take the small replies that fit in one message. The first may exceed that size on a local
-	// stream, which has no chunks, and would block the queue if it were not taken.
+	// Take the small replies that fit in one message. The first may exceed that size on a stream
+	// within this process, which has no chunks, and would block the queue if it were not taken.
 	n := 0
 	size := 0
 	for _, r := range q.small {
@@ -142,6 +143,8 @@ func (cs *SessionStream) takeReplies() (more bool) {
 		}
 	}
 
+	// completeBatch adds the header that the replies share. It returns the log positions (order
+	// entries) that the client needs before it accepts them, and announce queues those.
 	if len(batch) > 0 {
 		cs.chargeReplies(-size)
 		out.Replies = &pb.Replies{Replies: batch}

@@ -22,7 +22,9 @@ type CatchUp struct {
 
 // Bootstrap makes this replica the first primary of a group that it has just created, in epoch e.
 // The log continues after the executor's initial state, which is empty unless it was restored.
+// group is its record in the election store, and secret is the key that its replicas share.
 func (m *State) Bootstrap(group election.Group, secret []byte, e orderstate.Epoch) (*Primary, error) {
+	// A new group has had no earlier epochs (nil).
 	origin := m.Executor.Origin()
 	history, err := orderstate.NewHistory(origin.Executed, origin.LastTime, nil, origin.Sessions)
 	if err != nil {
@@ -31,14 +33,17 @@ func (m *State) Bootstrap(group election.Group, secret []byte, e orderstate.Epoc
 
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.applyGroupRecord(group) // first, because pendingMax depends on the level
+
+	// Adopt the group's settings first, because its durability level decides how many entries the
+	// primary may batch (pendingMax). The initial state is stable, and there are no backups (nil).
+	m.applyGroupRecord(group)
 	primary, err := orderstate.NewPrimary(history, e, origin.Executed, nil, m.pendingMax())
 	if err != nil {
 		return nil, err
 	}
 
 	// With a journal, only entries on disk may become stable. The first SetDurable turns that rule
-	// on, starting after the initial state.
+	// on, starting after the initial state. No epoch's start is on disk yet (0).
 	if m.Journal.Enabled() {
 		primary.SetDurable(0, origin.Executed)
 	}
@@ -54,16 +59,18 @@ func (m *State) Bootstrap(group election.Group, secret []byte, e orderstate.Epoc
 		m.view = created
 	}
 
+	// The journal need not write the initial state as entries, and has no checksums yet (0).
 	m.Journal.StartAt(history, 0)
 	m.group = group.ID
 	m.secret = secret
-	m.seal = wire.NewSeal(secret)
-	m.electedAt = int64(e)
+	m.seal = wire.NewSeal(secret) // authenticates the log positions that clients pass on
+	m.electedAt = int64(e)        // the InSyncRevision above
 
 	// agreedUpTo is the last entry at which the state is known not to have diverged. StartServing
-	// lowers it if an operator has accepted a doubtful replay.
+	// lowers it if an operator has accepted a doubtful replay. The new primary has no inherited
+	// entries to execute (nil), and no peers.
 	pr := newPrimary(m, primary, nil, membership.Peers{})
-	pr.agreedUpTo = origin.Executed // unless the replay of a restore has left evidence
+	pr.agreedUpTo = origin.Executed
 	return pr, nil
 }
 
@@ -83,13 +90,14 @@ func (pr *Primary) StartServing(ctx context.Context) (first orderstate.OrderNum,
 			!pr.m.standby.needsRestore()
 	})
 
-	// An operator can promote a quarantined replica, which makes its state the group's. While that
-	// command runs, Quarantined is false although the quarantine still has a reason.
+	// A replica is quarantined if its state may have diverged. An operator can still promote it,
+	// which makes its state the group's. While that command runs, Quarantined is false although the
+	// quarantine still has a reason.
 	//
 	// The steps below unlock mu, so decide now. A promotion that begins later has missed some
-	// steps, and must wait for a retry. One that has begun is extended until this function returns:
-	// its log entry quarantines the other replicas, so none could serve if the command ended
-	// halfway.
+	// steps, and must wait for a retry. One that has begun is extended until this function returns
+	// (beginPromotion): its log entry quarantines the other replicas, so none could serve if the
+	// command ended halfway.
 	evidence := pr.m.Quarantine.Evidence()
 	wasQuarantined := evidence.IsQuarantined()
 	pr.isPromoted = err == nil && !wasQuarantined && evidence.Reason() != "" // suspended by an operator
@@ -108,11 +116,13 @@ func (pr *Primary) StartServing(ctx context.Context) (first orderstate.OrderNum,
 	}
 
 	// Log what the first call depends on: the time, the protocol and the schema. A quarantined
-	// replica will not serve, so it leaves those to its successor.
+	// replica will not serve, so it leaves those to its successor. The time is unknown after the
+	// whole group has restarted.
 	if err == nil && !pr.m.time.isKnown && !pr.m.Quarantined() {
 		err = pr.startTime(ctx)
 	}
 	if err == nil && !pr.m.Quarantined() {
+		// Continue the record of the periods in which the group could not write, which extend TTLs.
 		pr.inheritOutages()
 		err = pr.activateProtocol()
 	}
@@ -137,6 +147,8 @@ func (pr *Primary) StartServing(ctx context.Context) (first orderstate.OrderNum,
 		err = pr.markPendingWork(executor.Loss{IsPromotion: true, Entries: diverged})
 	}
 
+	// After a forced recovery, stop serving the shard's slots (its part of the key space). After a
+	// promotion, give new numbers to the events that subscribers may know with other contents.
 	if err == nil && pr.Forced {
 		err = pr.suspendSlots(ctx)
 	}
@@ -147,7 +159,8 @@ func (pr *Primary) StartServing(ctx context.Context) (first orderstate.OrderNum,
 		return 0, before, err
 	}
 
-	// A state that may have diverged must not answer calls.
+	// A state that may have diverged must not answer calls. withheld records that only the
+	// quarantine keeps this primary from serving.
 	pr.withheld = wasQuarantined || pr.m.Quarantined()
 	if pr.withheld {
 		return 0, before, ErrQuarantined
@@ -156,17 +169,24 @@ func (pr *Primary) StartServing(ctx context.Context) (first orderstate.OrderNum,
 	// From here on this replica's state is the group's, so its earlier mismatches no longer count.
 	pr.served = true
 	pr.m.Quarantine.Clear()
-	pr.m.saveQuarantine(false)
+	pr.m.saveQuarantine(false) // tells the journal; false skips an unchanged record
+
+	// Replay began as the negative of this running total, so the sum is the time that handlers have
+	// run since this replica became the primary.
 	pr.caughtUp.Replay += pr.m.Executor.TurnTime()
 	if s := pr.m.standby; s != nil {
 		pr.caughtUp.Restore = s.restoreTime
 	}
 
+	// Accept calls, note that the group can write again, and start the handlers' side effects,
+	// which only the primary performs.
 	pr.serving = true
 	pr.sampleOutages()
 	pr.m.Executor.Lead(pr.Ctx, pr.Epoch)
 
-	// Clients accept no reply of this epoch until they know where it starts.
+	// Clients accept no reply of this epoch until they know where it starts. They also need the set
+	// of replicas that must acknowledge an entry. An idle client that has not been told of the
+	// election (not informed) receives all that later.
 	pr.start = proto.CloneOf(pr.start) // the backup streams may be marshalling the original
 	pr.start.Stable = uint64(pr.state.Stable())
 	pr.m.notify(changes{state: true}) // wake pending requests before notifying all clients
