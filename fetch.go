@@ -38,12 +38,15 @@ import (
 //
 // Outside a handler and in a read-only method, Fetch simply calls f.
 func Fetch[T any](ctx context.Context, f func(context.Context) (T, error)) (result T, err error) {
+	// A turn is one execution of a handler. Effects is its means to replicate side effects.
 	t := turn.FromContext(ctx)
 	// t is nil outside a handler, and a read-only method has no Effects.
 	if t == nil || t.Effects == nil {
 		return f(ctx)
 	}
 
+	// t.Fetch unlocks the keys, calls the function, and locks them again. If it fails, so does the
+	// call, and the results of f must not be used.
 	if failure := t.Fetch(func() { result, err = f(ctx) }); failure != nil {
 		var none T
 		return none, failure

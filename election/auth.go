@@ -101,6 +101,8 @@ func (a *authenticator) logIn(ctx context.Context, l *login, doublings int) {
 	ctx, cancel := context.WithTimeout(ctx, loginTimeout<<doublings)
 	defer cancel()
 	var resp *pb.AuthenticateResponse
+	// An etcd learner refuses the request, so skipLearners repeats it for another member.
+	// WaitForReady waits for a connection, as clientv3 does for its own requests.
 	err := skipLearners(func() (err error) {
 		req := &pb.AuthenticateRequest{Name: a.user, Password: a.password}
 		resp, err = pb.NewAuthClient(l.conn).Authenticate(ctx, req, grpc.WaitForReady(true))
@@ -109,6 +111,7 @@ func (a *authenticator) logIn(ctx context.Context, l *login, doublings int) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	defer close(l.done)
+	// rpctypes.Error converts a gRPC status to the error value that etcd defines for it.
 	switch cause := rpctypes.Error(err); {
 	case err == nil:
 		l.token = resp.GetToken()
@@ -127,6 +130,7 @@ func (a *authenticator) logIn(ctx context.Context, l *login, doublings int) {
 		l.retryAt = time.Now().Add(backoff.Jitter(loginBackoff << doublings))
 	default:
 		l.err = err
+		// hedgeDelay, 100 ms, is the shortest wait before any slow etcd request is sent again.
 		l.retryAt = time.Now().Add(backoff.Jitter(hedgeDelay << doublings))
 	}
 	// A failed login stays in a.login, so that callers share its error until retryAt.

@@ -164,6 +164,7 @@ func hedge[T any](
 			// too, so single attempts could all reach the hung one.
 			startAttempt()
 			startAttempt()
+			// Double the delay up to a second, but keep a longer one that the estimate has chosen.
 			delay = max(delay, min(2*delay, time.Second))
 			timer.Reset(backoff.Jitter(delay))
 		}

@@ -17,10 +17,11 @@ import (
 func (e *etcd) ProbeWrite(ctx context.Context) (ok bool, refusal error) {
 	// A write that fails in an outage or an election is no refusal. The replica reports those by
 	// its own reads.
-	if _, err := e.Load(ctx, true); err != nil {
+	if _, err := e.Load(ctx, true); err != nil { // true: only the group's record
 		return false, nil
 	}
 
+	// A key beside the group's record needs the same permission. No key has a negative version.
 	key := e.keys.record() + "-probe"
 	never := clientv3.Compare(clientv3.Version(key), "<", 0)
 	_, err := e.client().Txn(ctx).If(never).Then(clientv3.OpPut(key, "")).Commit()

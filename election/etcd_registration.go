@@ -205,6 +205,7 @@ func (r *registration) reregister(ctx context.Context) *lease {
 		if ctx.Err() != nil || r.loseIfNameTaken(err) {
 			return nil
 		}
+		// During keeps this warning in the replica's status only while the outage lasts.
 		r.e.log.During(logs.Outage).Warn("re-registration failed; retrying", "replica", r.replica.Member, "err", err)
 	}
 }

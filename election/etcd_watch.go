@@ -55,7 +55,9 @@ func (w *watcher) run(ctx context.Context) {
 			}
 		}
 		if err != nil && ctx.Err() == nil {
+			// During keeps this warning in the replica's status only while the outage lasts.
 			w.e.log.During(logs.Outage).Warn("etcd watch failed; retrying", "err", err)
+			// Tell the caller that its last state of the group may be outdated.
 			w.deliver(Contents{Err: err})
 			awaitRetry(ctx, delays)
 		}

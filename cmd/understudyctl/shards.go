@@ -44,7 +44,9 @@ type shardsRun struct {
 	out     io.Writer
 }
 
-// withMover calls f with a mover for the service. retryTimeout applies unless --timeout is set.
+// withMover calls f with a mover for the service. retryTimeout applies unless --timeout is set,
+// and 0 selects the default of 30 s. The mover performs the commands: it moves slots between
+// groups, and updates the shard map in the store.
 func (flags *globalFlags) withMover(
 	cmd *cobra.Command, service string, retryTimeout time.Duration, f func(context.Context, *shardsRun) error,
 ) error {
@@ -71,6 +73,7 @@ func (flags *globalFlags) withMover(
 // describeMove returns one line for a planned move, such as "3 slots (2 MiB) from a to b".
 func describeMove(m mover.Move) string {
 	slots := count(len(m.Slots), "slot", "slots")
+	// The names of groups are untrusted, so oneLine blanks their unprintable characters.
 	return oneLine(fmt.Sprintf("%s (%s) from %s to %s", slots, formatBytes(m.Bytes), m.From, m.To))
 }
 
@@ -148,12 +151,14 @@ init lists the methods that behave differently in a sharded service, and asks fo
 }
 
 // describeInit writes the plan of shards init: the number of slots of each group in the first shard
-// map, and the methods whose calls are restricted once the service is sharded.
+// map, and the methods whose calls are restricted once the service is sharded. l has the stored
+// map, and what each group reports.
 func describeInit(w io.Writer, l *mover.Layout, first election.ShardMap) {
 	if !l.Map.IsZero() {
 		fmt.Fprintf(w, "%s already has a shard map, which stays as it is; use balance to add groups.\n", l.Service)
 	}
 	counts := make([]int, len(first.Groups))
+	// Owners has, for each slot, the index of its group in Groups.
 	for _, i := range first.Owners {
 		counts[i]++
 	}
@@ -169,6 +174,7 @@ func describeInit(w io.Writer, l *mover.Layout, first election.ShardMap) {
 		if len(methods) > 0 {
 			fmt.Fprintf(w, "\n%s:\n", heading)
 		}
+		// All groups normally report the same methods, so print each once.
 		for _, name := range slices.Compact(slices.Sorted(slices.Values(methods))) {
 			fmt.Fprintln(w, " ", oneLine(name))
 		}
@@ -191,6 +197,7 @@ which move, balance and drain always do first.`,
 		Example: `  understudyctl shards move bank bank.s2 --slots 0-99,512
   understudyctl shards move bank bank.s2 --key alice
   understudyctl shards move bank`,
+		// usage and usageError select the exit code for a wrong command line.
 		Args: usage(cobra.RangeArgs(1, 2)),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			slots, err := parseSlots(ranges)
@@ -198,6 +205,8 @@ which move, balance and drain always do first.`,
 				return usageError{err}
 			}
 			for _, key := range keys {
+				// parseExactKey converts the typed text to the stored key, and warns if the text is
+				// ambiguous. The slot is a hash of that key's first segment.
 				slots = append(slots, int(slot.Of(parseExactKey(cmd.ErrOrStderr(), key))))
 			}
 			// Without GROUP the plan stays nil, and run only completes the interrupted moves.
@@ -283,7 +292,8 @@ move. drain reports them, and its exit code is then 4; run it again until it is 
 }
 
 // drain moves all slots away from the groups, and prints the new layout. It returns errDegraded if
-// such a group still has work that would be lost if the operator stopped it now.
+// such a group still has work that would be lost if the operator stopped it now. That error selects
+// the exit code 4.
 func (r *shardsRun) drain(ctx context.Context, groups []string) error {
 	l, err := r.Drain(ctx, groups...)
 	if err == nil {
@@ -293,6 +303,8 @@ func (r *shardsRun) drain(ctx context.Context, groups []string) error {
 		return err
 	}
 	for _, name := range groups {
+		// Timers without a key and the outbox's remaining one-way calls belong to no slot, so they
+		// have not moved. The group must run until it has fired or sent them.
 		if info := l.Group(name).Info; info.GetKeylessTimers()+info.GetOutboxCalls() > 0 {
 			err = errors.Join(err, fmt.Errorf("%w: stopping %s would lose %s without keys and %s", errDegraded, name,
 				count(info.GetKeylessTimers(), "timer", "timers"),
@@ -361,6 +373,7 @@ drained and stopped with --drained. If such a group does own slots, they get two
 			// described.
 			fate, ok := fateOfUnsent[mover.UnsentCalls(unsent)]
 			if !ok {
+				// A usageError selects the exit code 2.
 				return usageError{errors.New("--unsent-calls must be send or hold")}
 			}
 			return flags.withMover(cmd, args[0], 0, func(ctx context.Context, r *shardsRun) error {
@@ -368,6 +381,8 @@ drained and stopped with --drained. If such a group does own slots, they get two
 				if err != nil {
 					return err
 				}
+				// Empty counts the slots that the group did not own when its state was saved. Drop
+				// has those that another group now serves.
 				fmt.Fprintf(r.out, "%s will adopt %s, %d of them without data, and delete %s\n", args[1],
 					count(len(a.Adopt), "slot", "slots"), a.Empty, count(len(a.Drop), "outdated one", "outdated ones"))
 				if len(a.Unsent) > 0 {

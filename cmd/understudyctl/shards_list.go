@@ -22,6 +22,7 @@ import (
 const listRetryTimeout = time.Second
 
 func newShardsList(flags *globalFlags) *cobra.Command {
+	// The printer adds the flag --output, checks it, and writes a table or JSON.
 	p := &printer{}
 	var keys []string
 	cmd := &cobra.Command{
@@ -36,17 +37,19 @@ It waits 1 s for a group that does not respond; see --timeout.`,
 			if err := p.check(); err != nil {
 				return err
 			}
+			// The mover is the client that asks the groups for their slots; r embeds it.
 			return flags.withMover(cmd, args[0], listRetryTimeout, func(ctx context.Context, r *shardsRun) error {
 				var stored []string
 				for _, key := range keys {
+					// Convert the typed text to the stored key, with a warning if it is ambiguous.
 					stored = append(stored, parseExactKey(cmd.ErrOrStderr(), key))
 				}
 				list, err := r.list(ctx, stored)
 				if err == nil {
-					err = p.write(r.out, list, "  ")
+					err = p.write(r.out, list, "  ") // the indentation of JSON
 				}
 				if err == nil && len(list.Problems) > 0 {
-					return errDegraded
+					return errDegraded // selects the exit code 4
 				}
 				return err
 			})
@@ -84,6 +87,7 @@ type keyLocation struct {
 func (r *shardsRun) list(ctx context.Context, keys []string) (*shardList, error) {
 	l, err := r.Survey(ctx, true) // with the sizes of the slots
 	if err == nil {
+		// Fail if the store has no shard map. A silent group is only listed with its error.
 		err = l.CheckSharded()
 	}
 	if err != nil {
@@ -100,6 +104,7 @@ func (r *shardsRun) list(ctx context.Context, keys []string) (*shardList, error)
 	}
 	for _, key := range keys {
 		id := int(slot.Of(key))
+		// Holder, unlike Owned, also finds the group of a slot that is moving or unavailable.
 		list.Keys = append(list.Keys, keyLocation{Key: key, Slot: id, Group: l.Holder(id)})
 	}
 	return list, nil

@@ -133,6 +133,8 @@ func (g *group) collectStatus(ctx context.Context) (*groupStatus, error) {
 // replicas concurrently, and then assesses the health. A replica that does not answer gets a
 // StatusError.
 func (g *group) queryReplicas(ctx context.Context, view election.State) *groupStatus {
+	// Quorum commit lets calls complete without waiting for every in-sync replica. It is suspended
+	// while the group's floor, the minimum size of its in-sync set, is 1.
 	s := &groupStatus{
 		Group: g.name, ID: strconv.FormatUint(view.Group.ID, 16), Level: view.Group.Level,
 		Version: versionOf(view.Versions), Protocol: view.Group.Protocol, ClientProtocol: view.Group.ClientProtocol,
@@ -140,6 +142,8 @@ func (g *group) queryReplicas(ctx context.Context, view election.State) *groupSt
 		Development: view.Group.Development, Reserved: view.Group.Reserved, reservedFor: "snapshot restore",
 		QuorumCommit: view.Group.HasQuorumCommit(), QuorumCommitSuspended: isQuorumCommitSuspended(view.Group),
 	}
+	// Durability is the journal mode that every in-sync replica has at least. It is empty if one
+	// has no journal.
 	s.lacksJournals = view.Group.Durability == ""
 	// A reserved group is a placeholder that snapshot restore or replace-group has made. Only the
 	// latter discards an earlier group, which Replaces then lists.
@@ -168,6 +172,7 @@ func (g *group) queryReplicas(ctx context.Context, view election.State) *groupSt
 	wg.Wait()
 	s.compareReplicas()
 	s.markGone(view)
+	// Derive Health, Problems and Events from the results above.
 	s.assess()
 	return s
 }
@@ -258,6 +263,7 @@ func (g *group) statusOf(ctx context.Context, r election.Replica) (*replica.Stat
 
 // requestStatus asks the peer port of r for its status.
 func (g *group) requestStatus(ctx context.Context, r election.Replica) (resp *pb.StatusResponse, err error) {
+	// callAdmin dials r, and passes a client of its Admin service.
 	err = g.callAdmin(r, func(c pb.AdminClient) (err error) {
 		resp, err = c.Status(ctx, &pb.StatusRequest{Group: g.name})
 		return withPlainCause(err)

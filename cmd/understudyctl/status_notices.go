@@ -95,13 +95,16 @@ func (s *groupStatus) groupNotices() (n notices) {
 // upgradeAdvice returns the next step for a group whose replicas all support the next protocol.
 func (s *groupStatus) upgradeAdvice() string {
 	next := s.Protocol + 1
+	// wire.Protocol is the newest one that this build supports. The replicas may be newer.
 	isKnown := next <= wire.Protocol
 
 	// Advise to upgrade the clients first, unless this build knows that they can stay as they are.
+	// Clients have a protocol version of their own, which changes with only some of the group's.
 	clients := "once all Go clients are upgraded,"
 	if isKnown && wire.ClientProtocolOf(next) == s.ClientProtocol {
 		clients = "the clients need no upgrade, so"
 	}
+	// shellWord quotes the name, so that the operator can paste the command.
 	return fmt.Sprintf("all replicas support a newer protocol; %s run understudyctl finalize-upgrade %s",
 		clients, shellWord(s.Group))
 }
@@ -109,6 +112,8 @@ func (s *groupStatus) upgradeAdvice() string {
 // serviceNotices describes the service's work that stays undone. Each cause has an alert, and its
 // repair may be a new release or more memory.
 func (s *groupStatus) serviceNotices() (n notices) {
+	// All replicas have the same state, so one status suffices: that from the latest epoch,
+	// preferably the primary's. It is nil if no replica has responded.
 	st := s.newest()
 	if st == nil {
 		return nil
@@ -119,15 +124,20 @@ func (s *groupStatus) serviceNotices() (n notices) {
 		n.add(severityWarning, "the state has reached its quota, so calls that grow it fail; "+
 			"delete rows, or add memory")
 	}
+	// The group keeps the idempotency keys of the calls that tasks make to it for 24 hours, and
+	// each caller gets a share of that space.
 	if percent := st.State.TaskKeyPercent; percent >= taskKeysWarning {
 		n.add(severityWarning, "a caller uses %d %% of its space for the idempotency keys of tasks, beyond which "+
 			"its calls fail; see docs/runbooks/rejected-calls.md", percent)
 	}
 	// The counts of timers include tasks, which have a notice of their own in taskNotices. So add
-	// this one only if a timer that belongs to no task is being retried.
+	// this one only if a timer that belongs to no task is being retried. Failing counts those that
+	// have failed at least 8 times.
 	if st.Timers.Failing > 0 && retryingTimers(st) > 0 {
 		n.add(severityWarning, "%s", s.describeFailing(st))
 	}
+	// Dead letters are no longer retried, and wait for an operator. The outbox holds the one-way
+	// calls to other groups.
 	if st.Timers.Dead > 0 || st.Outbox.Dead > 0 {
 		n.add(severityWarning, "%s and %s have failed; run understudyctl dead-letters list %s",
 			count(st.Timers.Dead, "timer", "timers"), count(st.Outbox.Dead, "one-way call", "one-way calls"),
@@ -154,6 +164,8 @@ func (s *groupStatus) serviceNotices() (n notices) {
 // workNotices describes the migrations, tasks and timers that a replica runs.
 func (s *groupStatus) workNotices(r replicaStatus) (n notices) {
 	st := r.Status
+	// A migration converts the rows of a table for a new release. Until it starts, Blocked says
+	// what it waits for.
 	for _, m := range st.Migrations {
 		switch {
 		case m.Done || r.Name != s.Primary: // report each migration once; only the primary sets Blocked
@@ -175,6 +187,7 @@ func (s *groupStatus) workNotices(r replicaStatus) (n notices) {
 		n.add(severityWarning, "%s being retried, of %d pending; %s",
 			count(retrying, "timer is", "timers are"), st.Timers.Pending, searchLogAdvice(st))
 	}
+	// Lag is the time since the oldest unfired timer was due.
 	if st.Timers.Lag > time.Minute {
 		n.add(severityWarning, "timers fire up to %v late; look for blocked keys and slow handlers",
 			st.Timers.Lag.Round(time.Second))
@@ -182,10 +195,12 @@ func (s *groupStatus) workNotices(r replicaStatus) (n notices) {
 	return n
 }
 
-// taskNotices describes a task that has pending or failed operations.
+// taskNotices describes a task that has pending or failed operations. A task is a kind of
+// background operation on the outside world, which the primary runs and retries.
 func (s *groupStatus) taskNotices(t replica.TaskStatus) (n notices) {
 	counts := fmt.Sprintf("task %s: %d running, %d waiting, %d being retried",
 		t.Name, t.Running, t.Waiting, t.Retrying)
+	// Lag is the time since the oldest waiting operation was due. It is shown in whole seconds.
 	if t.Lag >= time.Second {
 		counts += fmt.Sprintf(", up to %v late", t.Lag.Round(time.Second))
 	}
@@ -233,6 +248,7 @@ func (s *groupStatus) replicaNotices(r replicaStatus) (n notices) {
 	if r.Name == s.Primary { // the page's cards have only the primary's figures
 		figureSeverity = severityFigure
 	}
+	// A risk is a way to lose acknowledged writes, such as running with one copy or without disks.
 	for _, risk := range st.Risks {
 		n.add(riskSeverity, "%s", risk)
 	}
@@ -241,14 +257,19 @@ func (s *groupStatus) replicaNotices(r replicaStatus) (n notices) {
 		n.add(severityNote, "%s has been restarting for %v: %s",
 			r.Name, p.Elapsed.Round(time.Second), describeRestart(p))
 	}
+	// A joining replica receives a checkpoint of the state from the primary, and then replays the
+	// log entries that have arrived meanwhile.
 	if t := st.Transfer; t != nil {
 		n.add(severityNote, "%s is joining: %s, %.1f MiB of state received, %s to replay",
 			r.Name, t.Phase, float64(t.CheckpointBytes)/(1<<20), count(t.Backlog, "entry", "entries"))
 	}
+	// A live read is a read-only stream that follows changes. A long queue shows that such streams
+	// need too much CPU time.
 	if l := st.LiveReads; l.Open > 0 {
 		n.add(figureSeverity, "%s serves %s, of which %s for a processor",
 			r.Name, count(l.Open, "live read", "live reads"), count(l.Queued, "waits", "wait"))
 	}
+	// The primary marks a distant backup for which the group's calls must wait.
 	for _, b := range st.Backups {
 		if b.DelaysCalls {
 			n.add(severityNote, "calls wait for %s, whose round trips take %v",
@@ -263,13 +284,16 @@ func (s *groupStatus) replicaNotices(r replicaStatus) (n notices) {
 			r.Name, c.NotAfter.Format(time.RFC3339))
 	}
 	// The group's problems already show NotReadyReason. Add the quarantine only if another reason
-	// hides it there.
+	// hides it there. A replica is quarantined if its output has differed from the primary's.
 	if st.Quarantine != "" && !strings.Contains(st.NotReadyReason, st.Quarantine) {
 		n.add(severityWarning, "%s is quarantined: %s", r.Name, st.Quarantine)
 	}
+	// Ineligible says why the replica may not become primary, such as "marked never-primary".
 	if st.Ineligible != "" {
 		n.add(severityNote, "%s is %s", r.Name, st.Ineligible)
 	}
+	// A handler locks its keys while it runs. Holder is its method, and Fetch would unlock them
+	// during the I/O.
 	for _, k := range st.BlockedKeys {
 		n.add(figureSeverity, "%s: %s holds %s; %s waited up to %v; shorten the handler, or move its I/O into "+
 			"understudy.Fetch", r.Name, k.Holder, describeKey(k.Key),
@@ -288,7 +312,8 @@ func describeKey(key string) string {
 	}
 
 	// Say so if the key is shortened. Its start may be the key of another row, as when #1234
-	// becomes #1.
+	// becomes #1. Show returns the readable form, in which #1234 is an integer. The quotes let the
+	// operator paste it into a command.
 	shown := keytext.Show(key)
 	if start := fmt.Sprintf("%.80s", shown); start != shown {
 		return "a key that starts with " + quoteForShell(start)
@@ -300,6 +325,7 @@ func searchLogAdvice(st *replica.Status) string {
 	return fmt.Sprintf(`search the log of %s for "timer failed"`, st.Name)
 }
 
+// listPendingAdvice names the command that shows the errors of work that is still being retried.
 func (s *groupStatus) listPendingAdvice() string {
 	return fmt.Sprintf("run understudyctl dead-letters list %s --pending", shellWord(s.Group))
 }
@@ -335,5 +361,6 @@ func describeRestart(p *replica.RestartStatus) string {
 		return fmt.Sprintf("restoring its checkpoint, %.1f of %.1f MiB", float64(p.RestoredBytes)/(1<<20),
 			float64(p.CheckpointBytes)/(1<<20))
 	}
+	// The other phases, "waiting" and "replaying", concern the log that follows the checkpoint.
 	return fmt.Sprintf("%s, %d of %s replayed", p.Phase, p.Replayed, count(p.Entries, "entry", "entries"))
 }

@@ -34,6 +34,7 @@ func newPageKey(key string) *pageKey {
 		return isInvisible || reordersText
 	}
 
+	// keyWord returns the readable form of the key, quoted for a shell.
 	k := &pageKey{Argument: keyWord(key)}
 	for _, part := range keytext.Split(key) {
 		isEscaped := !utf8.ValidString(part.Text) || strings.ContainsFunc(part.Text, misleads)

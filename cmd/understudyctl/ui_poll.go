@@ -289,6 +289,7 @@ func (p *poller) queryGroup(ctx context.Context, name string, previous polledGro
 
 // newPageGroup converts the latest sample of a group, which may be nil.
 func newPageGroup(name string, s *sample[polledGroup]) (g pageGroup) {
+	// at is zero until the group's first query has ended.
 	if s == nil || s.at.IsZero() {
 		g.groupStatus = &groupStatus{Group: name, Health: unknown}
 		g.Notices.add(severityNote, "waiting for the store and the replicas to answer")
@@ -296,6 +297,7 @@ func newPageGroup(name string, s *sample[polledGroup]) (g pageGroup) {
 	}
 
 	g = pageGroup{groupStatus: s.value.status, At: s.at, Age: time.Since(s.at)}
+	// If the store has failed, the status is from the replicas at their last known addresses.
 	if err := s.value.storeErr; err != nil {
 		g.Notices.add(severityWarning, "%v", err)
 	}
@@ -304,6 +306,8 @@ func newPageGroup(name string, s *sample[polledGroup]) (g pageGroup) {
 	isOnACard := func(n notice) bool { return n.Severity == severityFigure }
 	g.Notices = append(g.Notices, slices.DeleteFunc(g.notices(), isOnACard)...)
 
+	// newest is the status from the latest epoch, preferably the primary's, or nil if no replica
+	// has responded. newPageKey splits a stored key into parts that the page can show.
 	newest := cmp.Or(g.newest(), new(replica.Status))
 	for _, t := range newest.Tasks {
 		g.Tasks = append(g.Tasks, pageTask{t, newPageKey(t.LastErrorKey)})

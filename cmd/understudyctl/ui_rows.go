@@ -37,7 +37,9 @@ type pageRow struct {
 // newPageRow prepares a row of the given table for the status page. It takes the keys that a
 // timer's handler locks out of the value, so that the page can show them like other keys.
 func newPageRow(table string, r row) pageRow {
+	// newPageKey splits a stored key into the names and integers that the page shows.
 	shown := pageRow{row: r, ShownKey: newPageKey(string(r.key))}
+	// The row of a timer is JSON, whose field "keys" cutKeys removes and returns.
 	if tables.IsTimerTable(table) {
 		var keys []string
 		shown.Value, keys = cutKeys(r.Value)
@@ -52,6 +54,8 @@ func newPageRow(table string, r row) pageRow {
 // names one, a page of its rows. The parameter key is a text to search for, and after is the last
 // key of the previous page, in base64.
 func (g *group) browse(ctx context.Context, query url.Values) (any, error) {
+	// Read from the running group. alone keeps the read from covering all shards if a sharded
+	// service has the group's name.
 	s := &liveSource{group: g, alone: true}
 	defer s.close()
 	table := query.Get("table")
@@ -67,6 +71,8 @@ func (g *group) browse(ctx context.Context, query url.Values) (any, error) {
 		return readPage(ctx, s, table, []string{""}, string(after))
 	}
 
+	// The text can mean several stored keys. The probe asks the table which of them have rows.
+	// result has those (found), the keys that the group has refused, and one such error (refusal).
 	result, err := searchPage(tableProbe{ctx, s, table}, query.Get("key"))
 	if err != nil {
 		return nil, err
@@ -78,6 +84,7 @@ func (g *group) browse(ctx context.Context, query url.Values) (any, error) {
 	if result.refused != nil {
 		elsewhere = otherOwners(result.refused, g.name, g.serviceMap(ctx))
 	}
+	// A restored shard suspends its slots, and refuses their keys, until it has adopted them again.
 	if result.found == nil && elsewhere == nil && result.refusal != nil { // such as that of a suspended slot
 		return nil, result.refusal
 	}
@@ -91,6 +98,8 @@ func (g *group) browse(ctx context.Context, query url.Values) (any, error) {
 // have been copied from a command on the page, so searchPage also tries it without the quotes for a
 // shell.
 func searchPage(p tableProbe, text string) (keySearch, error) {
+	// A text is ambiguous: BTC/USD can be one name or two. searchKey keeps the meanings that pass
+	// the first probe, and looks below a key only if that passes the second.
 	result, err := searchKey(text, p.hasRowsAtOrBelow, p.hasRowsBelow)
 	unquoted, isQuoted := unquoteForShell(text)
 	if err != nil || !isQuoted {
@@ -102,7 +111,8 @@ func searchPage(p tableProbe, text string) (keySearch, error) {
 		refused: slices.Concat(result.refused, copied.refused), refusal: cmp.Or(result.refusal, copied.refusal)}, err
 }
 
-// outermost sorts keys, and omits each one that another covers, so that no row matches twice.
+// outermost sorts keys, and omits each one that another covers, so that no row matches twice. A key
+// covers itself and the keys below it, as a covers a/b.
 func outermost(keys []string) (outer []string) {
 	for _, key := range slices.Sorted(slices.Values(keys)) {
 		if !slices.ContainsFunc(outer, func(other string) bool { return slot.Covers(other, key) }) {
@@ -134,7 +144,7 @@ func readPage(ctx context.Context, s source, table string, keys []string, after 
 		// A scan omits the row at the key itself, so read that first.
 		if key != "" && after == "" {
 			own := &pb.InspectRequest{Table: table, Key: []byte(key), Exact: true}
-			if _, err := scanRows(ctx, s, own, 1, add); err != nil {
+			if _, err := scanRows(ctx, s, own, 1, add); err != nil { // at most 1 row
 				return page, err
 			}
 		}
@@ -154,11 +164,13 @@ func readPage(ctx context.Context, s source, table string, keys []string, after 
 
 // otherOwners returns the groups that own the keys according to m, except group.
 func otherOwners(keys []string, group string, m election.ShardMap) (owners []string) {
+	// The group is not a shard, or its map could not be read.
 	if m.IsZero() {
 		return nil
 	}
 
 	for _, key := range keys {
+		// A key hashes to a slot, and Owners has the index of each slot's group.
 		owner := m.Groups[m.Owners[slot.Of(key)]]
 		if owner != group && !slices.Contains(owners, owner) {
 			owners = append(owners, owner)

@@ -35,6 +35,8 @@ func shellWord(text string) string {
 
 // quoteForShell returns printable text in quotes that a POSIX shell removes.
 func quoteForShell(text string) string {
+	// These characters end double quotes, or are special within them. Single quotes protect all but
+	// the single quote, which must stand escaped between two quoted parts.
 	if !strings.ContainsAny(text, "\"$\\`!") {
 		return `"` + text + `"`
 	}
@@ -47,6 +49,8 @@ func unquoteForShell(word string) (text string, ok bool) {
 	if len(word) <= len(`""`) {
 		return "", false
 	}
+	// Strip the outer characters unchecked. Quoting the result again shows whether they were
+	// quotes.
 	text = strings.ReplaceAll(word[1:len(word)-1], `'\''`, "'")
 	return text, quoteForShell(text) == word
 }

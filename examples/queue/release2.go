@@ -22,6 +22,7 @@ var (
 // The migration limits the older ones, once every replica runs this release.
 type Service2 struct{ Service }
 
+// Enqueue adds a job as release 1 does, and then limits its attempts. queue/id is its row's key.
 func (s Service2) Enqueue(ctx context.Context, req *pb.EnqueueRequest) (*pb.Job, error) {
 	j, err := s.Service.Enqueue(ctx, req)
 	if err != nil {

@@ -50,6 +50,7 @@ func (Service) Reserve(ctx context.Context, req *pb.ReserveRequest) (*pb.Reserva
 		return nil, status.Errorf(codes.InvalidArgument, "name an event, seats and a hold of at most %v", maxHold)
 	}
 
+	// An event without a row yields an empty message, so all its seats are free.
 	event, _ := events.Get(ctx, understudy.Key(req.Event))
 	if req.Seats > capacity-event.Taken {
 		return nil, fmt.Errorf("event %q has %d taken seats: %w", req.Event, event.Taken, errSoldOut)
@@ -63,6 +64,7 @@ func (Service) Reserve(ctx context.Context, req *pb.ReserveRequest) (*pb.Reserva
 	}
 	key := understudy.Key(r.User, r.Id)
 	reservations.Put(ctx, key, r)
+	// The timer calls endHold then, unless Confirm cancels it.
 	holdEnd.Set(ctx, key, end)
 	return r, nil
 }
@@ -95,6 +97,7 @@ func endHold(ctx context.Context, key understudy.Path) error {
 // List returns the caller's reservations.
 func (Service) List(ctx context.Context, _ *pb.ListRequest) (*pb.ListResponse, error) {
 	list := new(pb.ListResponse)
+	// User is the authenticated caller. Scan yields the rows whose keys begin with it.
 	for _, r := range reservations.Scan(ctx, understudy.Key(User(ctx))) {
 		list.Reservations = append(list.Reservations, r)
 	}
@@ -103,6 +106,7 @@ func (Service) List(ctx context.Context, _ *pb.ListRequest) (*pb.ListResponse, e
 
 // GetEvent returns the number of taken seats.
 func (Service) GetEvent(ctx context.Context, req *pb.GetEventRequest) (*pb.Event, error) {
+	// An event without a row yields an empty message: no seat is taken.
 	event, _ := events.Get(ctx, understudy.Key(req.Event))
 	return event, nil
 }

@@ -46,9 +46,12 @@ func (wallet) EraseContact(ctx context.Context, req *pb.EraseContactRequest) (*e
 // noteChange runs in each call that changes a contact.
 func noteChange(ctx context.Context, account string) {
 	c, _ := changes.Get(ctx, understudy.Key(account))
+	// Newest identifies this change, and Started the one for which a task was last started.
 	c.Newest = rand.Uint64()
 	changes.Put(ctx, understudy.Key(account), c)
 
+	// Run one task at a time, or an old address could arrive last. If one is pending, finishCopy
+	// will see the newer change and start the next.
 	if !contactCopy.IsPending(ctx, understudy.Key(account, c.Started)) {
 		startCopy(ctx, account, c)
 	}

@@ -151,6 +151,8 @@ func (t *waiter) leave() {
 // request is kept for resending and queued for the backups. c.stream is nil for a unary call.
 func (s *session) newCall(ctx context.Context, r *Request, readOnly bool) *call {
 	c := &call{Request: r, ctx: ctx, session: s, maybeExecuted: r.MaybeExecuted}
+	// A seqNum numbers the requests of a session, so that replicas detect duplicates. s.frames
+	// normally assigns the next one.
 	if r.SeqNum > 0 {
 		// This is a handler's call to another group. The calling group has logged its seqNum, so
 		// use that number, and let the call with the next one proceed.
@@ -175,15 +177,19 @@ func (s *session) newCall(ctx context.Context, r *Request, readOnly bool) *call 
 	// A read goes to the primary only, so it needs neither a seqNum nor a retained frame.
 	switch {
 	case readOnly && c.stream != nil:
+		// bind attaches the stream to c, and queues its opening as the first message.
 		c.stream.bind(c)
 		return c
 	case readOnly:
+		// add gives the read an ID, by which its reply finds it.
 		s.reads.add(c)
 		return c
 	}
 
 	c.retained = c.enqueue(r.Method, r.Message)
 	c.seqNum = c.retained.frame.SeqNum
+	// outstanding tells the replicas how far back the session's unfinished calls reach. It must be
+	// the same in every copy of the request, so retries reuse it.
 	c.outstanding = c.retained.frame.Outstanding
 	if c.stream != nil {
 		c.stream.bind(c)
@@ -195,11 +201,14 @@ func (s *session) newCall(ctx context.Context, r *Request, readOnly bool) *call 
 // execute with the same values. It does nothing for a call that begins again and has it already.
 func (c *call) embedMetadata() {
 	cl := c.session.client
+	// cl.keys names the metadata entries that the group's handlers may read.
 	if len(cl.keys) == 0 || c.prefixed {
 		return
 	}
 
 	c.prefixed = true
+	// prefix encodes those entries of the outgoing context, and the caller's declared identity.
+	// PrefixSize separates them from the caller's own message.
 	if b := cl.prefix(c.ctx, cl.keys, c.Principal); len(b) > 0 {
 		c.PrefixSize = len(b)
 		c.Message = append(b, c.Message...)

@@ -27,7 +27,8 @@ func (cl *Client) maxRetryDelay() time.Duration {
 }
 
 // jitterSeed returns a seed that differs between clients and calls, but is reproducible in a
-// simulation with fixed nonces.
+// simulation with fixed nonces. nonce is the random ID of the client's session, and seqNum numbers
+// the call within it.
 func jitterSeed(nonce orderstate.Nonce, seqNum uint64) uint64 {
 	return binary.LittleEndian.Uint64(nonce[:]) ^ seqNum<<32
 }

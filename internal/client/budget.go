@@ -46,7 +46,8 @@ func (c *call) awaitPushback(ctx context.Context) bool {
 		return false
 	}
 
-	// Jitter keeps the calls that were rejected together from returning together.
+	// Jitter keeps the calls that were rejected together from returning together. With Base equal
+	// to Max, delays only adds that jitter, from a seed that is specific to this call.
 	delays := backoff.Exponential{Base: c.pushback, Max: c.pushback, Seed: jitterSeed(c.session.nonce, c.id())}
 	delay := delays.Next() * 5 / 4 // the jitter is ±20%, so this is at least the pushback
 	if deadline, ok := ctx.Deadline(); ok && time.Until(deadline) < 3*delay {
@@ -66,7 +67,7 @@ func (c *call) awaitPushback(ctx context.Context) bool {
 		cl.Counts.Retries.Add(1)
 		return true
 	case <-ctx.Done():
-	case <-cl.ctx.Done():
+	case <-cl.ctx.Done(): // the client is closed
 	}
 	return false
 }

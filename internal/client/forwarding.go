@@ -27,6 +27,9 @@ type Describe func(callID uint64) Description
 
 // SetLocal records that the link's streams come from LocalReplica.Attach, and returns the argument
 // for the stream that begins. The driver calls it in place of SetConn.
+//
+// A Link is the client's state for its session stream to one replica. The driver is the code that
+// opens that stream; for a remote replica it passes the connection to SetConn.
 func (l *Link) SetLocal() Describe {
 	l.client.mu.Lock()
 	defer l.client.mu.Unlock()
@@ -123,7 +126,8 @@ func originOf(ctx context.Context) Origin {
 
 // forwardedPrefix is the Prefix of forwarding sessions. It ignores the keys and the principal,
 // which select from this process's outgoing metadata: the primary needs the description of the
-// stock client instead.
+// stock client instead. A Prefix encodes what precedes each request, so that backups see the same
+// caller.
 func forwardedPrefix(ctx context.Context, _ []string, _ string) []byte {
 	if d := originOf(ctx).Description; d != nil {
 		return d.Prefix()

@@ -2,6 +2,10 @@
 // finds the parts of a key as its owner wrote them, and Show joins those for logs, notices and
 // tables. Parse is its inverse, and a Query has all that a person can mean by a text. The errors
 // that a caller receives have the stored form.
+//
+// A stored key is a path of segments that slashes separate. understudy.Key, which is tables.Key
+// here, makes one segment of each part: it escapes a name, so that it has no slash, and pads an
+// integer with zeros. A topic is a sequence of numbered events under one key.
 package keytext
 
 import (
@@ -56,6 +60,8 @@ func Split(key string) []Part {
 // with a segment that understudy.Key cannot have produced.
 func splitExactly(key string) (parts []Part) {
 	for segment := range strings.SplitSeq(key, "/") {
+		// SplitKey unescapes the segment, and returns nothing for an empty one. Key has produced
+		// the segment only if escaping the name again restores it.
 		names := tables.SplitKey(segment)
 		if len(names) == 0 || tables.Key(names[0]) != segment {
 			return []Part{{Path, key}}
@@ -168,8 +174,10 @@ func cutEvent(key, separator string) (topicKey, number string, ok bool) {
 // quoted.
 func needsQuotes(name string) bool {
 	_, looksLikeInteger := integerSegment(name)
+	// These prefixes start the quoted forms of Show, of a stored path and of Unambiguous.
 	looksQuoted := strings.HasPrefix(name, `"`) || strings.HasPrefix(name, `#"`) ||
 		strings.HasPrefix(name, pathPrefix+`"`)
+	// A slash beside a space resembles nameSeparator, or forms it with an adjacent one.
 	looksLikeTwo := strings.Contains(name, " /") || strings.Contains(name, "/ ")
 	return looksLikeInteger || looksQuoted || looksLikeTwo || !isLegible(name)
 }
@@ -255,7 +263,7 @@ func cutQuoted(text, separator string) (name, rest string, more, ok bool) {
 		return "", "", false, false
 	}
 
-	quoted, _ := strconv.QuotedPrefix(text) // Unquote fails too
+	quoted, _ := strconv.QuotedPrefix(text) // empty after an error, so that Unquote fails too
 	name, err := strconv.Unquote(quoted)
 	rest, more = strings.CutPrefix(text[len(quoted):], separator)
 	endsPart := more || rest == ""

@@ -36,8 +36,10 @@ type step struct {
 
 // NewQuery returns the Query for text.
 func NewQuery(text string) *Query {
+	// Parse is the inverse of Show, which prints a stored key for an operator.
 	q := &Query{whole: []string{Parse(text)}}
 	trimmed := strings.TrimSpace(text)
+	// The form path:"..." of Unambiguous quotes a stored key, and has no other meaning.
 	if key, ok := parseUnambiguous(trimmed); ok {
 		q.whole = []string{key}
 		return q
@@ -46,9 +48,11 @@ func NewQuery(text string) *Query {
 	// The text may also be one literal name or a stored path, or have stray spaces around it. A
 	// person who asks for the rows below a key often ends it with a slash.
 	asParent := strings.TrimSpace(strings.TrimSuffix(trimmed, "/"))
+	// tables.Key escapes text as one name, and parsePath splits it at every slash.
 	q.whole = append(q.whole, tables.Key(text), parsePath(text), Parse(trimmed), Parse(asParent))
 
 	// Show prints an event of a topic like a row, so the result of Parse may stand for either.
+	// AsEvent returns the event's stored key if the row's ends with an unsigned integer.
 	if _, event, ok := AsEvent(q.whole[0]); ok {
 		q.whole = append(q.whole, event)
 	}
@@ -86,6 +90,7 @@ func stepsFrom(pieces []string, first int) (steps []step) {
 			if !isLast {
 				steps = append(steps, step{segment, next})
 			}
+			// The key ends here, also if only a trailing slash follows.
 			if isLast || precedesFinalSlash {
 				steps = append(steps, step{segment: segment})
 			}
@@ -99,9 +104,12 @@ func stepsFrom(pieces []string, first int) (steps []step) {
 func segmentsOf(spellings ...string) (segments []string) {
 	for _, text := range spellings {
 		// An accent can be part of its letter or follow it, and the two forms look alike.
+		// tables.Key escapes a name for storage.
 		segments = append(segments, tables.Key(text),
 			tables.Key(norm.NFC.String(text)), tables.Key(norm.NFD.String(text)))
 
+		// The mark # is optional: 7 may mean the integer #7, and "a" the quoted name #"a". The
+		// quoted name must be the whole text, so no more may follow.
 		unmarked := strings.TrimPrefix(text, "#")
 		if integer, ok := integerSegment("#" + unmarked); ok {
 			segments = append(segments, integer)
@@ -136,7 +144,7 @@ func (q *Query) Meanings(isParent func(key string) bool) []string {
 				}
 
 				// Otherwise the text continues below key. Follow it only if the caller has rows
-				// there.
+				// there. CheckKey spares the caller a key that no table can store.
 				if _, isKnown := verdicts[key]; !isKnown {
 					verdicts[key] = tables.CheckKey(key) == nil && isParent(key)
 				}
@@ -151,6 +159,7 @@ func (q *Query) Meanings(isParent func(key string) bool) []string {
 
 // CanMean reports whether key is one of the text's meanings.
 func (q *Query) CanMean(key string) bool {
+	// Only the ancestors of key can lead to it. Covers(a, b) means that b is a, or is below it.
 	return slices.Contains(q.Meanings(func(parent string) bool { return slot.Covers(parent, key) }), key)
 }
 
@@ -163,7 +172,8 @@ func (q *Query) Overlaps(key string) bool {
 	return slices.ContainsFunc(meanings, func(m string) bool { return slot.Covers(m, key) || slot.Covers(key, m) })
 }
 
-// validKeys sorts keys, and removes the invalid and the repeated ones.
+// validKeys sorts keys, and removes the invalid and the repeated ones. A key is invalid if no table
+// can store it, as when it is empty or too long.
 func validKeys(keys []string) []string {
 	keys = slices.DeleteFunc(keys, func(key string) bool { return tables.CheckKey(key) != nil })
 	slices.Sort(keys)

@@ -10,7 +10,11 @@ import (
 // indexes and sums. Every replica calls such a function, at other times, so it must be
 // deterministic even if the service's handlers are ordinary, and run only at the primary.
 func (s *scanner) reportViews() {
+	// The walker searches the call graph. It also enters the functions passed to
+	// understudy.SideEffect, because that replicates their results only in a handler.
 	w := newWalker(s.program, enterSideEffects)
+	// s.views has the calls that declare a view, and argumentNode names the function that one
+	// passes.
 	for _, call := range s.views {
 		for _, found := range w.walk(s.argumentNode(call), hazard.isNondeterministic) {
 			// The usual remedy for a clock or a random number needs a handler's context, which a
@@ -45,6 +49,7 @@ func (s *scanner) checkScanOptions(call *ast.CallExpr) {
 		}
 
 		isSame := func(later ast.Expr) bool { return calleeName(s.Pass, ast.Unparen(later)) == name }
+		// isIgnored reports whether the line has an understudy:ignore comment.
 		if slices.ContainsFunc(call.Args[i+1:], isSame) && !s.isIgnored(arg) {
 			s.Reportf(arg.Pos(), "understudy.%s has no effect, because the scan has a later one\n\tremedy: %s",
 				option, "keep one; for several fields of an index, pass all values to it, as in Equal(a, b)")
