@@ -38,7 +38,7 @@ import (
 //
 // Outside a handler and in a read-only method, Fetch simply calls f.
 func Fetch[T any](ctx context.Context, f func(context.Context) (T, error)) (result T, err error) {
-	// A turn is one execution of a handler. Effects is its means to replicate side effects.
+	// The running handler's turn replicates its side effects through Effects.
 	t := turn.FromContext(ctx)
 	// t is nil outside a handler, and a read-only method has no Effects.
 	if t == nil || t.Effects == nil {

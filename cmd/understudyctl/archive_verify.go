@@ -157,16 +157,16 @@ func (all archiveReport) table(b *strings.Builder) {
 	}
 }
 
-// rows returns the report as pairs of a label and a text, for a table. A timeline is one history of
-// the group in the archive, and each restore starts a new one.
+// rows returns the report as pairs of a label and a text, for a table. The archive has one timeline
+// for each history of the group, and each restore starts a new one.
 func (t timelineReport) rows() [][]string {
 	rows := [][]string{
 		{"group", fmt.Sprintf("%s (%s)", t.Group, t.ID)},
 		{"timeline", t.Timeline},
 		{"objects", fmt.Sprintf("%d (%s)", t.Objects, formatBytes(uint64(t.Bytes)))},
 	}
-	// A slot is a share of a sharded service's keys. If one has moved to another shard after these
-	// entries, a restore would bring back rows that this shard no longer owns.
+	// If a slot of keys has moved to another shard after these entries, a restore would bring back
+	// rows that this shard no longer owns.
 	for _, r := range t.ReplayRanges {
 		rows = append(rows, []string{"replay only", describePosition(r.First) + " to " + describePosition(r.Last) +
 			"; slots may have moved since"})

@@ -140,8 +140,8 @@ func describeSlow(m replica.SlowMember, primary string) string {
 const stuckMoveTimeout = 10 * time.Second
 
 // assessSlots adds the problems of a shard: a move that is stuck, and slots that it does not serve.
-// A slot is a share of the keys. It is ceded once the shard has handed it to another group, and
-// calls for it wait until that group has installed it. shard is nil if the service is not sharded.
+// A slot of keys is ceded once the shard has handed it to another group, and calls for it wait
+// until that group has installed it. shard is nil if the service is not sharded.
 func (s *groupStatus) assessSlots(shard *replica.ShardStatus) {
 	s.Shard = shard
 	if shard == nil {

@@ -39,8 +39,8 @@ func searchKey(text string, isMatch, hasRowsBelow keyProbe) (result keySearch, f
 		}
 
 		hasRows, err := probe(key)
-		// A slot is the share of the keys that one shard owns as a whole, so a key in another slot
-		// than the first match may be on another shard.
+		// Shards own keys by whole slots, so a key in another slot than the first match may be on
+		// another shard.
 		isFoundElsewhere := result.found != nil && slot.Of(key) != slot.Of(result.found[0])
 		switch {
 		case errors.As(err, new(refusalError)): // for example, the key belongs to another shard

@@ -206,7 +206,7 @@ which move, balance and drain always do first.`,
 			}
 			for _, key := range keys {
 				// parseExactKey converts the typed text to the stored key, and warns if the text is
-				// ambiguous. The slot is a hash of that key's first segment.
+				// ambiguous. That key's first segment determines the slot.
 				slots = append(slots, int(slot.Of(parseExactKey(cmd.ErrOrStderr(), key))))
 			}
 			// Without GROUP the plan stays nil, and run only completes the interrupted moves.

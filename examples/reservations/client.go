@@ -12,8 +12,6 @@ import (
 
 // Dial connects as user to the replicas that etcd lists. own has the TLS and per-RPC credentials.
 func Dial(etcd, user string, own ...grpc.DialOption) (*grpc.ClientConn, error) {
-	// These options resolve replicated:// targets, and retry calls through failovers. Backups get
-	// requests directly from the client, so it must declare its user; the primary verifies that.
 	opts := interceptor.DialOptions(transport.WithPrincipal(func(context.Context) string { return user }))
 	return grpc.NewClient("replicated://"+etcd+"/reservations", slices.Concat(own, opts)...)
 }

@@ -21,8 +21,8 @@ import (
 // some of its tables and methods. It then carries those tables: it stores their rows without
 // declaring them. Only a release that the group has run before may do so, as in a rollback.
 //
-// A release is what one binary declares. The record is the group's replicated copy of the
-// declarations of its latest primary.
+// release has the declarations of the joining binary. The record is the group's replicated copy of
+// the declarations of its latest primary.
 func MayCarry(record, release *pb.Schema) bool {
 	return hasRun(record, release) && findFormerTimer(record, release) == ""
 }

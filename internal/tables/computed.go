@@ -120,7 +120,7 @@ func (c *Catalog) claimReport(x *index) bool {
 func (c *Catalog) computeForPut(r Row) (rowResults, error) {
 	indexes := c.computed[r.Table]
 
-	// A nil value is a deletion, which has no results.
+	// A deletion has a nil value, and no results.
 	if len(indexes) == 0 || r.Value == nil {
 		return nil, nil
 	}

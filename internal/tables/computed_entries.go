@@ -9,10 +9,10 @@ import (
 )
 
 // This file maintains the entries of computed indexes, whose columns come from a user's function.
-// What that function returns for a row is the row's result. A sum is a computed index that keeps a
-// total for each group of rows with equal columns. An index of depth n orders the rows below each
-// key of n segments separately, so only at depth 0 does it span slots, which are the hash buckets
-// of keys that move between shards. A view is one version of all rows and entries.
+// What that function returns for a row is the row's result. The index of a sum keeps a total for
+// each group of rows with equal columns. An index of depth n orders the rows below each key of n
+// segments separately, so only at depth 0 does it span slots, which are the hash buckets of keys
+// that move between shards.
 
 // An entryKind is the second byte of an entry's ID, which the index's number leaves free. An index
 // of fields has only the kind rowEntry. The prefix below is that of [index.appendPrefix].

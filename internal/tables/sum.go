@@ -13,9 +13,8 @@ import (
 
 // This file implements the totals that a sum keeps for each group of rows.
 //
-// A sum is an index whose entries are totals. Its depth is the number of leading key segments that
-// the rows of a group share. A slot is the unit in which rows move between shards. A view is one
-// version of all rows and index entries.
+// The entries of such an index are totals. Its depth is the number of leading key segments that the
+// rows of a group share. Rows move between shards by whole slots.
 //
 // At depth 0, a group has rows in many slots, and a shard stores some that it does not own while a
 // move copies or deletes them. The group's totalEntry covers all stored rows, and a read subtracts

@@ -7,10 +7,10 @@ import (
 	"github.com/understudy-rpc/understudy/internal/tables"
 )
 
-// logViewFailure logs that the user's function of a view has failed for a row. A view is an index
-// or a sum that a function computes from the rows; see understudy.NewIndexFunc and NewSum. The node
-// sets this as tables.Catalog.OnFuncFailure, and the catalog calls that only for the first failure
-// of each view, because a function may fail for millions of rows.
+// logViewFailure logs that the function that the user has passed to understudy.NewIndexFunc or
+// NewSum has failed for a row. The node sets this as tables.Catalog.OnFuncFailure, and the catalog
+// calls that only for the first failure of each function, because a function may fail for millions
+// of rows.
 //
 // The cause may be any value with which the function has panicked. Its URLs are cut to the scheme
 // and the host, because the rest often has credentials.

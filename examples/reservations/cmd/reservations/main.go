@@ -19,10 +19,6 @@ import (
 
 func main() {
 	tokens := reservations.ParseTokens(os.Getenv("RESERVATIONS_TOKENS"))
-	// WithOrdinaryHandlers runs unary writes only at the primary, so they need not be
-	// deterministic. WithProcessTuning sets up the garbage collector for a state in memory.
-	// WithUser authenticates the session streams that bypass interceptors, and keeps users from
-	// receiving each other's stored replies.
 	n, err := server.New(server.ParseFlags("reservations"), replica.Tables(reservations.Tables...),
 		server.WithOrdinaryHandlers(), server.WithProcessTuning(),
 		server.WithUser(tokens.Authenticate, reservations.User))
@@ -30,7 +26,6 @@ func main() {
 		log.Fatal(err)
 	}
 
-	// The options add the library's interceptors, and the registrar marks a service as replicated.
 	s := grpc.NewServer(n.ServerOptions(tokens.Interceptors())...)
 	pb.RegisterReservationsServer(n.Registrar(s), reservations.Service{})
 

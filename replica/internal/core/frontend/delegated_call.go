@@ -45,8 +45,8 @@ var (
 //
 // It is also the context of the interceptors and the handler, with the client's metadata and peer.
 //
-// A stock client is a plain gRPC client, and its entry replica is the one that it has connected to.
-// That replica forwards the call to the primary's peer port, which has a Server of its own.
+// The client has connected to the entry replica, which forwards the call to the primary's peer
+// port, which has a Server of its own.
 type delegatedCall struct {
 	context.Context
 	method     *executor.Method

@@ -21,8 +21,8 @@ import (
 // and passes other streams through. It serves the library's own streams, Attach and View, without
 // the later interceptors; Config.Authenticate protects them instead.
 //
-// A stock client is one without the library. The replica to which it connects, its entry replica,
-// forwards its calls to the primary's peer port.
+// The replica to which a stock client connects, its entry replica, forwards its calls to the
+// primary's peer port.
 func (s *Server) interceptStream(
 	srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler,
 ) error {
