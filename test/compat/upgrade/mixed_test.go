@@ -93,7 +93,7 @@ var endings = map[node.Kind]codes.Code{
 }
 
 // wantReplies makes a call with each ending from each kind of client, with the idempotency keys of
-// the given step. isRetry says whether it has used those keys before.
+// the given step. isRetry is true if an earlier call has used those keys.
 func (c *counting) wantReplies(step string, isRetry bool) {
 	c.t.Helper()
 	clients := map[string]func(node.Kind, string, ...grpc.CallOption) error{

@@ -67,8 +67,8 @@ func (c *Config) checkKeyOwner(ctx context.Context, caller metadata.MD) error {
 		return nil
 	}
 
-	// The key's scope is the caller's principal, so the author must have said how users get one,
-	// and this caller must have it. In development, callers usually have no certificates.
+	// The key's scope is the caller's principal, so the service must define principals, and this
+	// caller must have one. In development, callers usually have no certificates.
 	isNamed := wire.Principal(caller) != ""
 	switch {
 	case c.Callers == UnstatedCallers:

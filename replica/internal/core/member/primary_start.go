@@ -105,8 +105,8 @@ func (pr *Primary) StartServing(ctx context.Context) (first orderstate.OrderNum,
 	// The operator has accepted a state that may have diverged. Find the last entry at which it has
 	// not, because the events and the tasks of the later ones are in doubt.
 	//
-	// The second argument says whether this replica is passive, and so has verified its entries
-	// with the logged checksums instead of a primary's digests.
+	// The second argument is true for a passive replica, which has verified its entries with the
+	// logged checksums instead of a primary's digests.
 	if err == nil && evidence.IsAccepted() {
 		pr.agreedUpTo = evidence.AgreedUpTo(pr.agreedUpTo, pr.m.Standby != SemiActive)
 	}
@@ -185,8 +185,8 @@ func (pr *Primary) StartServing(ctx context.Context) (first orderstate.OrderNum,
 	pr.m.Executor.Lead(pr.Ctx, pr.Epoch)
 
 	// Clients accept no reply of this epoch until they know where it starts. They also need the set
-	// of replicas that must acknowledge an entry. An idle client that has not been told of the
-	// election (not informed) receives all that later.
+	// of replicas that must acknowledge an entry. An idle client that has received no notice of the
+	// election (not informed) gets both later.
 	pr.start = proto.CloneOf(pr.start) // the backup streams may be marshalling the original
 	pr.start.Stable = uint64(pr.state.Stable())
 	pr.m.notify(changes{state: true}) // wake pending requests before notifying all clients
