@@ -138,6 +138,9 @@ func (c *Catalog) updateComputed(entries entryStore, r record, old []byte, resul
 	return growth
 }
 
+// HasViews reports whether the release declares a computed index or a sum.
+func (c *Catalog) HasViews() bool { return len(c.computed) > 0 }
+
 // hasComputed reports whether the table of a row has a computed index.
 func (c *Catalog) hasComputed(id rowID) bool {
 	// Most services have no such index. Save each of their writes the parsing of the ID.

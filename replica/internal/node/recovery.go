@@ -73,7 +73,7 @@ func (in *incarnation) reportRefusal(cause error) {
 // recoverOwnJournal restores the journal of an in-sync incarnation, on whose behalf this replica
 // can then be elected. If the journal is unusable, it leaves in.recovery nil.
 func (in *incarnation) recoverOwnJournal(view election.State, log *wal.Log, of election.Member) error {
-	if err := in.n.config.checkCompatible(view); err != nil {
+	if err := in.n.checkCompatible(view); err != nil {
 		return err
 	}
 

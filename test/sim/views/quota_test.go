@@ -102,6 +102,46 @@ func (c client) edit(method string, id int, amount int32) error {
 	return stream.RecvMsg(new(charge))
 }
 
+// smallQuota is the state quota of these tests, in bytes.
+const smallQuota = 16 << 10
+
+// startWithSmallQuota starts three replicas of r with journals.
+func startWithSmallQuota(
+	t *testing.T, r understudytest.Release, opts ...understudytest.Option,
+) *understudytest.Cluster {
+	return r.Start(t, 3, append(opts, understudytest.Journals(journal.Sync),
+		understudytest.ReplicaOptions(replica.WithStateQuota(smallQuota)))...)
+}
+
+// stateSize returns the bytes that the primary's state costs in the quota.
+func stateSize(g *understudytest.Cluster) int { return g.Replica(g.Primary()).Status().State.Bytes }
+
+// fillMostOfTheQuota adds small charges with the IDs from 0, and returns their number.
+func fillMostOfTheQuota(t *testing.T, g *understudytest.Cluster) (rows int) {
+	c := client{t, g.Dial("filler")}
+	defer c.conn.Close()
+	for ; stateSize(g) < smallQuota*3/4; rows++ {
+		must(t, c.edit("Edit", rows, small))
+	}
+	return rows
+}
+
+// wantUpdatesRefused makes one charge after another large, and checks that an update is refused
+// before the state exceeds limit bytes.
+func wantUpdatesRefused(t *testing.T, g *understudytest.Cluster, method string, rows, limit int) {
+	t.Helper()
+	c := client{t, g.Dial("updater")}
+	defer c.conn.Close()
+
+	var err error
+	for id := 0; id < rows && err == nil; id++ {
+		err = c.edit(method, id, large)
+	}
+	if err == nil || stateSize(g) > limit {
+		t.Fatalf("the updates ended with %v at %d bytes, want a refusal within %d", err, stateSize(g), limit)
+	}
+}
+
 // One backup lacks the view. The cluster fails the test if a replica is quarantined.
 func TestUpdatesCannotGrowAViewBeyondTheQuota(t *testing.T) {
 	for name, view := range growingViews {
@@ -114,10 +154,8 @@ func TestUpdatesCannotGrowAViewBeyondTheQuota(t *testing.T) {
 }
 
 func testUpdatesAtTheQuota(t *testing.T, view understudy.Declaration, method string) {
-	const quota = 16 << 10
-	limit := quota * 17 / 16
-	opts := []understudytest.Option{understudytest.Journals(journal.Sync),
-		understudytest.ReplicaOptions(replica.WithStateQuota(quota))}
+	limit := smallQuota * 17 / 16
+	var opts []understudytest.Option
 	switch method {
 	case "ordinary":
 		method = "Edit"
@@ -125,32 +163,22 @@ func testUpdatesAtTheQuota(t *testing.T, view understudy.Declaration, method str
 	case "EditOnPrimary":
 		opts = append(opts, understudytest.ReplicaOptions(replica.WithPrimaryOnly(editorPrefix+method)))
 	case "EditAroundEffect":
-		limit = quota * 19 / 16 // writes after a side effect may use the reserve
+		limit = smallQuota * 19 / 16 // writes after a side effect may use the reserve
 	}
 
-	g := editorRelease(view).Start(t, 3, opts...)
+	g := startWithSmallQuota(t, editorRelease(view), opts...)
 	must(t, g.Deploy(editorRelease(), (g.Primary()+1)%3))
 	c := client{t, g.Dial("client")}
-	size := func() int { return g.Replica(g.Primary()).Status().State.Bytes }
 
-	rows := 0
-	for ; size() < quota*3/4; rows++ {
-		must(t, c.edit("Edit", rows, small))
-	}
+	rows := fillMostOfTheQuota(t, g)
 	last := rows - 1
-	var err error
-	for id := 0; id < rows && err == nil; id++ {
-		err = c.edit(method, id, large)
-	}
-	if err == nil || size() > limit {
-		t.Fatalf("the updates ended with %v at %d bytes, want a refusal within %d", err, size(), limit)
-	}
+	wantUpdatesRefused(t, g, method, rows, limit)
 	if method == "EditAroundEffect" {
 		return
 	}
 
 	// A full group admits what does not grow it. A stream cannot ask, so it can only delete.
-	for ; size() < quota; rows++ {
+	for ; stateSize(g) < smallQuota; rows++ {
 		must(t, c.edit("Edit", rows, small))
 	}
 	if err := c.edit(method, last, large); status.Code(err) != codes.ResourceExhausted {
@@ -173,17 +201,38 @@ func testUpdatesAtTheQuota(t *testing.T, view understudy.Declaration, method str
 // that a deterministic primary has logged, and must measure those as that primary did.
 func TestOrdinaryReleaseMeasuresALoggedRequestLikeItsPrimary(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		const quota = 16 << 10
-		g := editorRelease().Start(t, 3, understudytest.ReplicaOptions(replica.WithStateQuota(quota)))
+		g := startWithSmallQuota(t, editorRelease())
 		next := editorRelease(growingViews["row joins"])
 		next.Options = []replica.Option{replica.WithOrdinaryHandlers()}
 		must(t, g.Deploy(next, (g.Primary()+1)%3))
 
 		c := client{t, g.Dial("client")}
-		for id := 0; g.Replica(g.Primary()).Status().State.Bytes < quota; id++ {
+		for id := 0; stateSize(g) < smallQuota; id++ {
 			must(t, c.edit("Edit", id, small))
 		}
 		must(t, c.edit("Edit", 0, large))
 		must(t, g.Compare())
+	})
+}
+
+// The migration keeps the size of each row, so only the view could exceed the quota.
+func TestMigrationCannotGrowAViewBeyondTheQuota(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		view := growingViews["text grows"]
+		g := startWithSmallQuota(t, editorRelease(view))
+		fillMostOfTheQuota(t, g)
+
+		enlarge := func(ctx context.Context, key understudy.Path, c *charge) error {
+			c.Number = large
+			charges.Put(ctx, key, c)
+			return nil
+		}
+		must(t, g.Deploy(editorRelease(view, charges.Migrate(understudy.NewMigration("enlarge"), enlarge))))
+		time.Sleep(time.Minute) // of fake time, in which the primary tries the migration
+
+		migration := g.Replica(g.Primary()).Status().Migrations[0]
+		if !strings.Contains(migration.Blocked, "quota") || stateSize(g) > smallQuota {
+			t.Errorf("the migration is %+v at %d bytes, want it to wait for space", migration, stateSize(g))
+		}
 	})
 }

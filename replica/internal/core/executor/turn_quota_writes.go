@@ -90,9 +90,8 @@ func (t *Turn) needsSpace(tx *tables.Tx, allowance int, late bool) (r quota.Requ
 // If only this replica runs the handler, it can use those that its release declares. That is so for
 // a primary-only handler, and for an ordinary one, which the primary runs before it orders the call
 // (HasRun). If all replicas run it, they must measure alike, and so use those of the replicated
-// schema (t.growth.indexes), even in a group of an older protocol, whose schema omits views. The
-// test is HasRun and not Method.Ordinary, because a method that is ordinary in this release still
-// runs on every replica if another release has logged its request.
+// schema (t.growth.indexes). The test is HasRun and not Method.Ordinary, because a method that is
+// ordinary in this release still runs on every replica if another release has logged its request.
 func (t *Turn) indexLayouts() []*pb.IndexLayout {
 	if t.HasRun() || t.method.PrimaryOnly {
 		return t.m.app.Release().GetIndexLayouts()
