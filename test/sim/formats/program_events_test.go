@@ -194,6 +194,11 @@ var requiredEvents = map[string]event{
 	"a sum that overflows": labelFailsWith("overflow", codes.OutOfRange),
 	"a refusal for views":  refusesLabel("refused for views"),
 
+	"an update that grows a view in a full group": refusesLabel("grows a view"),
+	"an update that shrinks a view in a full group": func(s tracedStep) bool {
+		return hasLabel(s, "shrinks a view") && writesKey("a/updated")(s)
+	},
+
 	"a retried timer":        revives((*pb.Timer).GetDead),
 	"a retried one-way call": revives((*pb.OneWayCall).GetDead),
 }

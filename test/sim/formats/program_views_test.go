@@ -139,8 +139,9 @@ func runViews(r *recorder) {
 }
 
 // runViewsInFullGroup writes ever more small rows in one call, whose entries cost more than they.
+// It then updates a row above the quota, where only the primary knows whether a view grows.
 func runViewsInFullGroup(r *recorder) {
-	for rows := 1; rows <= 256; rows *= 2 {
+	for rows := 1; rows <= 512; rows *= 2 {
 		var puts []*op
 		for i := range rows {
 			puts = append(puts, putRow(plainTable, fmt.Sprint("a/", i), viewRow(i)))
@@ -148,4 +149,14 @@ func runViewsInFullGroup(r *recorder) {
 		r.call("Run", labeled("refused for views", puts...))
 		r.run(clearA)
 	}
+
+	// The smaller row is the one that the views include.
+	included := putRow(plainTable, "a/updated", &row{Text: "t"})
+	omitted := putRow(plainTable, "a/updated", &row{Text: "t", Zigzag: 1})
+	r.run(included)
+	r.call("Finish", on("ballast", at(indexedTable, do("row.fill", "ballast/row", smallQuota))))
+	r.call("Run", labeled("shrinks a view", omitted))
+	r.call("Run", labeled("grows a view", included))
+	r.open(r.callContext(callTimeout), "Serve", onA(included))
+	time.Sleep(time.Second)
 }
