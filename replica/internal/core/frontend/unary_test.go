@@ -50,16 +50,14 @@ func TestCheckDetectsUserInterceptors(t *testing.T) {
 	}
 }
 
-// BenchmarkUnaryProcess measures admission, ordering and execution at a primary without backups.
-func BenchmarkUnaryProcess(b *testing.B) {
-	ctx, end := context.WithCancelCause(b.Context())
-	defer end(nil)
+// startPrimary returns a primary of app without backups, which serves until the test ends.
+func startPrimary(tb testing.TB, app *executor.App) *member.State {
+	ctx, end := context.WithCancelCause(tb.Context())
+	tb.Cleanup(func() { end(nil) })
 	now := clock.System()
-	log := logs.Default()
 	limit := budget.New(128 << 20)
-	app := executor.NewApp(nil, log, now)
 	m := member.New(ctx, end, member.Config{
-		Self: election.Member{Name: "a", Incarnation: 1}, Clock: now, Wall: time.Now, Log: log,
+		Self: election.Member{Name: "a", Incarnation: 1}, Clock: now, Wall: time.Now, Log: logs.Default(),
 		Store:    storeguard.New(memory.NewStore().Client("test")),
 		Executor: executor.New(app, limit),
 		Memory:   limit, Stats: new(member.Stats), Quarantine: new(member.Quarantine),
@@ -67,12 +65,20 @@ func BenchmarkUnaryProcess(b *testing.B) {
 	m.Executor.SetEffectLog(m)
 	l, err := m.Bootstrap(election.Group{ID: 7, Protocol: wire.Protocol}, make([]byte, 32), 1)
 	if err != nil {
-		b.Fatal(err)
+		tb.Fatal(err)
 	}
 	l.Confirm(now()+time.Hour, true)
-	if _, _, err := l.StartServing(b.Context()); err != nil {
-		b.Fatal(err)
+	if _, _, err := l.StartServing(tb.Context()); err != nil {
+		tb.Fatal(err)
 	}
+	return m
+}
+
+// BenchmarkUnaryProcess measures admission, ordering and execution at a primary without backups.
+func BenchmarkUnaryProcess(b *testing.B) {
+	app := executor.NewApp(nil, logs.Default(), clock.System())
+	m := startPrimary(b, app)
+	ctx := m.Context()
 	stream, err := m.NewSessionStream(&pb.Hello{Nonce: make([]byte, 16)}, admission.User{}, 0, nil)
 	if err == nil {
 		err = stream.Attach(b.Context())
