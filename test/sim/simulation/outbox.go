@@ -183,6 +183,19 @@ func (v *verifier) checkDeadLetters(from, to *Record) (excused map[string]bool) 
 	return excused
 }
 
+// checkOwnDeadLetters checks the calls that the workload Progress has made to its own service. Only
+// an accepted loss or a poison call may leave one among the dead letters.
+func (v *verifier) checkOwnDeadLetters() {
+	for _, c := range v.rec.DeadCalls {
+		isPoison := slices.ContainsFunc(v.rec.Coverage.outboxFailures, func(f outboxFailure) bool {
+			return f.key == c.key && f.isPoison(v.rec.Plan.Disks)
+		})
+		if !isPoison && !v.rec.isHeldBack(c) {
+			v.failf("outbox: the call with the key %q is among the dead letters without a cause", c.key)
+		}
+	}
+}
+
 // isHeldBack reports whether c waits for an operator because it was unsent at an accepted loss. A
 // lost entry may have sent it.
 func (r *Record) isHeldBack(c deadCall) bool {
@@ -192,7 +205,7 @@ func (r *Record) isHeldBack(c deadCall) bool {
 
 // A deadCall is a dead letter in an outbox.
 type deadCall struct {
-	id       string // of its Request
+	id       string // of its Request, if it has one
 	key      string // of its row, as a log message shows it
 	code     codes.Code
 	postedAt time.Time
@@ -227,16 +240,16 @@ func (r *run) scanDeadCalls(ctx context.Context, c pb.AdminClient, table string)
 		}
 
 		for _, row := range page.GetRows() {
-			var call pb.OneWayCall
-			var message keyedRequest
-			var request Request
-			err := errors.Join(proto.Unmarshal(row.GetValue(), &call), proto.Unmarshal(call.GetMessage(), &message),
-				json.Unmarshal([]byte(message.GetName()), &request))
+			call := new(pb.OneWayCall)
+			if err := proto.Unmarshal(row.GetValue(), call); err != nil {
+				return nil, err
+			}
+			id, err := requestIDOf(call)
 			if err != nil {
 				return nil, err
 			}
 			if call.GetDead() {
-				dead = append(dead, deadCall{id: request.ID, key: keytext.Show(string(row.GetKey())),
+				dead = append(dead, deadCall{id: id, key: keytext.Show(string(row.GetKey())),
 					code: codes.Code(call.GetCode()), postedAt: time.UnixMicro(call.GetPostedAt())})
 			}
 			req.After = row.GetKey()
@@ -246,4 +259,20 @@ func (r *run) scanDeadCalls(ctx context.Context, c pb.AdminClient, table string)
 			return dead, nil
 		}
 	}
+}
+
+// requestIDOf returns the ID of the Request in a one-way call, or "" for a call of the workload
+// Progress, whose messages have none.
+func requestIDOf(call *pb.OneWayCall) (string, error) {
+	if strings.HasPrefix(call.GetMethod(), progressService) {
+		return "", nil
+	}
+
+	var message keyedRequest
+	if err := proto.Unmarshal(call.GetMessage(), &message); err != nil {
+		return "", err
+	}
+	var request Request
+	err := json.Unmarshal([]byte(message.GetName()), &request)
+	return request.ID, err
 }

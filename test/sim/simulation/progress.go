@@ -313,6 +313,7 @@ func (v *verifier) checkProgress() {
 		v.failf("completion: %s", work)
 	}
 	v.checkQueues(rec)
+	v.checkOwnDeadLetters()
 	v.checkLocks(rec)
 	v.checkRenewals(rec.Renewals)
 	v.checkAbandonedRow(rec.Polls)
