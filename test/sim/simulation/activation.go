@@ -72,9 +72,22 @@ func (r *run) newEarlierCluster(t testing.TB, n int, opts []understudytest.Optio
 			r.disks[i].Crash()
 			r.cluster.Start(i)
 			r.cluster.AwaitInSync(n)
+			r.awaitRegisteredProtocol(t, i)
 		}
 	}
 	return r.cluster
+}
+
+// awaitRegisteredProtocol waits until the store lists replica i with wire.Protocol. A lone replica
+// is in-sync as soon as it has read its journal. The store may then still list a process that is
+// two protocols behind, beside which the next replica would refuse to start.
+func (r *run) awaitRegisteredProtocol(t testing.TB, i int) {
+	for began := time.Now(); time.Since(began) < recoveryTimeout; time.Sleep(time.Millisecond) {
+		if registered, _ := r.cluster.View().Replica(r.replicaHost(i)); registered.Protocol == wire.Protocol {
+			return
+		}
+	}
+	t.Fatalf("replica %d has not registered with protocol %d", i, wire.Protocol)
 }
 
 // activateProtocol runs finalize-upgrade in the background, unless the group needs none.
