@@ -181,11 +181,18 @@ func (s Script) definesChain(c Call) bool {
 	case c.Result.Domain && s.has(translateLink) && !c.Class.hasContextOfRPC(): // see loggedError
 		return false
 	case c.Kind != Unary:
-		return true
+		return !s.replacesRejectedMessage(c)
 	case !c.Class.hasContextOfRPC() && hasOp(c.Handler, Pause): // see writesComplete and failedAfterStep
 		return false
 	}
 	return s.definesTimeout() && s.definesRetry(c)
+}
+
+// replacesRejectedMessage reports whether a replicated link of s would replace the error with which
+// a server interceptor rejects a message of the stream c. See readAhead.
+func (s Script) replacesRejectedMessage(c Call) bool {
+	replacesStatus := slices.Contains(s.Replicated, maskAllLink) || slices.Contains(s.Replicated, wrapLink)
+	return replacesStatus && c.Class == Ordered && c.Invalid
 }
 
 // definesTimeout reports whether only the pauses of a handler can make timeoutLink expire.
@@ -212,5 +219,6 @@ func (s Script) definesRetry(c Call) bool {
 	case s.has(retryLink): // see repeatedHandler
 		return c.Class.hasContextOfRPC()
 	}
-	return c.Class != Ordinary // see repeatedHandler
+	writesToTables := s.Tables && c.Class != ReadOnly
+	return !writesToTables // see repeatedHandler
 }

@@ -95,7 +95,7 @@ var (
 	}
 	readAhead = Difference{
 		"Server interceptors check a message of an ordered stream when it arrives, not when the handler " +
-			"receives it.",
+			"receives it. A replicated interceptor cannot replace their error.",
 		"No replica may log a message that the primary would reject.",
 	}
 	attempts = Difference{
