@@ -158,5 +158,5 @@ func runViewsInFullGroup(r *recorder) {
 	r.call("Run", labeled("shrinks a view", omitted))
 	r.call("Run", labeled("grows a view", included))
 	r.open(r.callContext(callTimeout), "Serve", onA(included))
-	time.Sleep(time.Second)
+	time.Sleep(time.Second) // of fake time, in which the quota refuses the stream
 }

@@ -137,7 +137,11 @@ func wantUpdatesRefused(t *testing.T, g *understudytest.Cluster, method string, 
 	for id := 0; id < rows && err == nil; id++ {
 		err = c.edit(method, id, large)
 	}
-	if err == nil || stateSize(g) > limit {
+
+	// After a side effect, a call waits for space instead, until its deadline.
+	hasWaited := method == "EditAroundEffect" && status.Code(err) == codes.DeadlineExceeded
+	isRefused := hasWaited || strings.Contains(status.Convert(err).Message(), "state quota exceeded")
+	if !isRefused || stateSize(g) > limit {
 		t.Fatalf("the updates ended with %v at %d bytes, want a refusal within %d", err, stateSize(g), limit)
 	}
 }
