@@ -47,18 +47,86 @@ func finalizeUpgrade(t *testing.T, g *understudytest.Cluster) {
 	must(t, err)
 }
 
+// wantProtocolRefusal checks that err refuses a replica, and says how to activate the protocol.
+func wantProtocolRefusal(t *testing.T, err error) {
+	t.Helper()
+	isRefused := errors.As(err, new(*replica.IncompatibleError))
+	if !isRefused || !strings.Contains(err.Error(), "finalize-upgrade") {
+		t.Fatalf("the replica with a view started with %v, want a refusal that names the remedy", err)
+	}
+}
+
 func TestViewIsRefusedUntilItsProtocolIsActive(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		g, rows := startBeforeViews(t)
 		withView := editorRelease(growingViews["row joins"])
 		backup := (g.Primary() + 1) % 3
-		err := g.Deploy(withView, backup)
-		isRefused := errors.As(err, new(*replica.IncompatibleError))
-		if !isRefused || !strings.Contains(err.Error(), "finalize-upgrade") {
-			t.Fatalf("the replica with a view started with %v, want a refusal that names the remedy", err)
-		}
+		wantProtocolRefusal(t, g.Deploy(withView, backup))
 
 		must(t, g.Deploy(editorRelease(), backup))
+		finalizeUpgrade(t, g)
+		g.AwaitInSync(3)
+		must(t, g.Deploy(withView))
+		wantUpdatesRefused(t, g, "Edit", rows, smallQuota*17/16)
+	})
+}
+
+func TestStoppedGroupRefusesAViewAndKeepsItsState(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		g, _ := startBeforeViews(t)
+		size := stateSize(g)
+		g.PowerCut(0, 1, 2)
+		wantProtocolRefusal(t, g.Deploy(editorRelease(growingViews["row joins"])))
+
+		must(t, g.Deploy(editorRelease()))
+		g.AwaitInSync(3)
+		if got := stateSize(g); got != size {
+			t.Errorf("the state has %d bytes after the refusal, want %d", got, size)
+		}
+	})
+}
+
+func TestNewShardRefusesAViewUntilTheOthersHaveItsProtocol(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		g, _ := startBeforeViews(t)
+		withView := editorRelease(growingViews["row joins"])
+		shard := g.AddShard("b", 0)
+		first := shard.AddReplica()
+		wantProtocolRefusal(t, shard.Deploy(withView, first))
+		if created := shard.View().Group; !created.IsZero() {
+			t.Fatalf("the refused replica has created the group %+v", created)
+		}
+
+		finalizeUpgrade(t, g)
+		g.AwaitInSync(3)
+		shard.StartRelease(first, withView)
+		shard.AwaitInSync(1)
+	})
+}
+
+// loseAllReplicas kills the three replicas of g, and erases their disks.
+func loseAllReplicas(g *understudytest.Cluster) {
+	for i := range 3 {
+		g.Kill(i)
+		g.LoseDisk(i)
+	}
+	time.Sleep(time.Minute) // until the registrations have expired, in fake time
+}
+
+func TestRestoreOverAnEarlierRecordNeedsAReleaseWithoutViews(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		g, rows := startBeforeViews(t)
+		snapshot, err := g.SaveSnapshot()
+		must(t, err)
+		loseAllReplicas(g)
+
+		withView := editorRelease(growingViews["row joins"])
+		wantProtocolRefusal(t, g.Deploy(withView, 0))
+
+		g.StartRelease(0, editorRelease())
+		must(t, g.RestoreSnapshot(0, snapshot)())
+		must(t, g.Deploy(editorRelease(), 1, 2))
+		g.AwaitInSync(3)
 		finalizeUpgrade(t, g)
 		g.AwaitInSync(3)
 		must(t, g.Deploy(withView))
@@ -74,11 +142,7 @@ func TestRestoreOfEarlierDataAllowsViews(t *testing.T) {
 
 		// Without a record, only the snapshot and the release determine the new group's protocol.
 		g := startWithSmallQuota(t, editorRelease(growingViews["row joins"]))
-		for i := range 3 {
-			g.Kill(i)
-			g.LoseDisk(i)
-		}
-		time.Sleep(time.Minute) // until the registrations have expired, in fake time
+		loseAllReplicas(g)
 		g.Store().Delete(g.Group())
 
 		must(t, g.RestoreSnapshot(0, snapshot)())
