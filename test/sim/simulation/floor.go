@@ -81,6 +81,31 @@ func (c *copyCounter) count(orderNum uint64, since time.Time) (n int) {
 	return n
 }
 
+// awaitFloor waits until every group has MinInSync members, below which it refuses calls, or until
+// the given time. It does not wait for further replicas, because a probation can keep one out of
+// the in-sync set until the final calls have no time left.
+func (r *run) awaitFloor(until time.Duration) {
+	isBelowFloor := func(g *run) bool { return g.countMembers() < r.plan.MinInSync }
+	for r.elapsed() < until && slices.ContainsFunc(r.groups, isBelowFloor) {
+		time.Sleep(time.Millisecond)
+	}
+}
+
+// countMembers returns the number of replicas that are in-sync and have finished joining. After a
+// quick restart the store still lists the previous process, which does not count.
+func (r *run) countMembers() (n int) {
+	view := r.cluster.View()
+	retained := r.cluster.Replica(r.cluster.Primary()).Status().Retained
+	for i := range r.plan.Replicas {
+		s := r.cluster.Replica(i).Status()
+		registration, isRegistered := view.Replica(s.Name)
+		isListed := isRegistered && view.Eligible(registration) && !slices.Contains(retained, s.Name)
+		hasJoined := s.Role != replica.RoleJoining && s.Role != replica.RoleStopped
+		n += boolToInt(isListed && hasJoined)
+	}
+	return n
+}
+
 // needsCopies reports whether c is a write that was acknowledged at Stable with MinInSync above 1.
 func (p Plan) needsCopies(c Call) bool {
 	return p.MinInSync > 1 && p.Shards == nil && c.Stable && c.Outcome == Accepted && c.Reply != nil &&

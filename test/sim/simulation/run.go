@@ -313,7 +313,7 @@ func (r *run) play(t testing.TB, log io.Writer) (rec Record) {
 		healed = r.elapsed()
 	}
 	if p.MinInSync > 1 {
-		r.awaitInSync()
+		r.awaitFloor(healed + recoveryTimeout)
 	}
 	r.makeFinalCalls(healed)
 	waiters.finish()
