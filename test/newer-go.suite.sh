@@ -1,12 +1,12 @@
-# Suite: Runs the two commands of the README, the demo and make test, with TOOLCHAIN (go1.27.3).
+# Suite: Runs the two commands of the README, the demo and make test, with the Makefile's TOOLCHAIN.
 # Duration: 15 minutes
 # Needs: Go
 # Runs: weekly
 #
 # The go command downloads that toolchain from the module proxy, and compiles everything again. The
-# modules keep Go 1.26 as their minimum, which all other suites use.
+# modules keep Go 1.26 as their minimum, which the other suites use, except for the race detector.
 
-export GOTOOLCHAIN=${TOOLCHAIN:-go1.27.3}
+export GOTOOLCHAIN=$TOOLCHAIN
 
 # Without this check, a wrapper or a setting that pins the toolchain would test the usual one again.
 version=$(go env GOVERSION)

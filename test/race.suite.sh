@@ -6,22 +6,21 @@
 # These tests have deadlines in real time. With the race detector, one package can saturate two
 # cores, so the packages run one at a time. Do not run them beside CPU-bound work.
 for module in bench examples test/compat/etcdapi test/system/examples; do
-	(cd $module && $GOTEST -race -p 1 ./...)
+	(cd $module && $RACETEST -p 1 ./...)
 done
 
-UNDERSTUDY_LOAD=crowded $GOTEST -race -timeout 60m ./replica
+UNDERSTUDY_LOAD=crowded $RACETEST -timeout 60m ./replica
 
 cd test
-$GOTEST -race ./model/... ./arch/...
+$RACETEST ./model/... ./arch/...
 
-# The race detector of Go 1.26.8 has crashed in these long tests; -cpu 1 avoids that (see "Common
-# failures" in docs/guides/testing.md). The detector does not need parallel execution to find a race.
-sim_test="$GOTEST -race -timeout 60m -cpu 1 -parallel 1"
+# Each core runs a process of its own. The detector does not need parallel execution to find a race.
+sim_test="$RACETEST -timeout 60m -cpu 1 -parallel 1"
 others=$(go list ./sim/... | grep -v '/scenario$')
 $sim_test $others
 
 # The scenarios take hours on one core, so each core tests batches of them.
-go test -race -list '^Test' ./sim/scenario |
+$RACETEST -list '^Test' ./sim/scenario |
 	grep '^Test' |
 	xargs -n 30 |
 	sed 's/ /|/g; s/.*/-run=^(&)$/' |

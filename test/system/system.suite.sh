@@ -7,11 +7,11 @@
 
 # With the race detector, the short chaos run saturates two slow cores by itself. Beside another
 # package, a replica that rejoins under its load can miss the deadline.
-(cd test && $GOTEST -race -count=1 ./system/chaos)
+(cd test && $RACETEST -count=1 ./system/chaos)
 
 # make test includes the package failover.
 others=$(go -C test list ./system/... ./compat/... ./harness/... | grep -Ev '/system/(chaos|failover)$')
-(cd test && $GOTEST -race -count=1 $others)
+(cd test && $RACETEST -count=1 $others)
 (cd test/compat/etcdapi && $GOTEST . ./cmd/check)
 (cd examples && $GOTEST ./...)
 (cd test/system/examples && $GOTEST ./...)
