@@ -81,9 +81,13 @@ func (c *copyCounter) count(orderNum uint64, since time.Time) (n int) {
 	return n
 }
 
+// probationLogged is the primary's log message when it keeps a replica out of the in-sync set.
+const probationLogged = "replica was evicted repeatedly; delaying its readmission"
+
 // awaitFloor waits until every group has MinInSync members, below which it refuses calls, or until
 // the given time. It does not wait for further replicas, because a probation can keep one out of
-// the in-sync set until the final calls have no time left.
+// the in-sync set until the final calls have no time left. A group without a primary prolongs the
+// wait, and fails the run after a minute.
 func (r *run) awaitFloor(until time.Duration) {
 	isBelowFloor := func(g *run) bool { return g.countMembers() < r.plan.MinInSync }
 	for r.elapsed() < until && slices.ContainsFunc(r.groups, isBelowFloor) {
@@ -94,8 +98,9 @@ func (r *run) awaitFloor(until time.Duration) {
 // countMembers returns the number of replicas that are in-sync and have finished joining. After a
 // quick restart the store still lists the previous process, which does not count.
 func (r *run) countMembers() (n int) {
+	primary := r.cluster.Primary() // waits for an election, which would outdate an earlier view
 	view := r.cluster.View()
-	retained := r.cluster.Replica(r.cluster.Primary()).Status().Retained
+	retained := r.cluster.Replica(primary).Status().Retained
 	for i := range r.plan.Replicas {
 		s := r.cluster.Replica(i).Status()
 		registration, isRegistered := view.Replica(s.Name)

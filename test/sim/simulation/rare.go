@@ -250,7 +250,7 @@ func (h countingHandler) Handle(ctx context.Context, r slog.Record) error {
 		h.c.recordOutboxFailure(r)
 	case quotaDiscarded:
 		h.c.recordDiscard(r)
-	case mismatched, negativeAccount, gapLogged, auditLogged, activated, slowHandedOver, pacedClients:
+	case mismatched, negativeAccount, gapLogged, auditLogged, activated, slowHandedOver, pacedClients, probationLogged:
 		h.c.add(r.Message, 1)
 	case "recovered state from journal":
 		h.c.add(recovered, 1)

@@ -106,6 +106,7 @@ var requiredEvents = map[string]string{
 	"archive-outlives-a-failing-bucket.json":    gapLogged,
 	"forced-recovery-holds-a-one-way-call.json": outboxHeldBack,
 	"archive-outlives-a-new-key.json":           auditLogged,
+	"probation-outlasts-the-faults.json":        probationLogged,
 }
 
 // TestRegressions runs the saved plans that have found bugs. Each is named after its situation.
