@@ -23,6 +23,11 @@ import (
 // maxRequestJSON limits the bytes of one JSON value. It allows the largest request in base64.
 const maxRequestJSON = 2 * wire.MaxMessage
 
+const (
+	jsonSpace      = " \t\r\n"
+	expectedValues = "expected JSON values, without commas or comments between them"
+)
+
 var (
 	errNoRequest       = errors.New("the input is empty; write {} for a request without fields")
 	errSeveralRequests = errors.New("got several JSON values, want one")
@@ -63,15 +68,19 @@ func newRequestReader(m *remoteMethod, input io.Reader, skip requestSet) *reques
 // request with an error. A skipped request has no message.
 func (rr *requestReader) next() (request, bool) {
 	rr.lines.budget = maxRequestJSON
-	rr.values.More() // reads up to the value's first byte; Decode reports its errors
+	first := rr.peek()
 	r := request{number: rr.count + 1, line: max(rr.lines.line, 1)}
 
+	// The decoder of Go 1.27 would read past a separator, and so blame a later line.
+	if first == ',' || first == ':' {
+		r.err = fmt.Errorf("invalid character %q; %s", first, expectedValues)
+		return r, true
+	}
+
 	// Refuse an array before reading it, because it may be as large as the file.
-	var first [1]byte
-	_, _ = rr.values.Buffered().Read(first[:]) // the buffer is empty at the end of the input
 	input := rr.method.desc.Input()
 	takesArray := input.FullName() == "google.protobuf.ListValue" || input.FullName() == "google.protobuf.Value"
-	if first[0] == '[' && !takesArray {
+	if first == '[' && !takesArray {
 		r.err = errors.New("the value is an array; to make each element a request, pass the input through jq -c '.[]'")
 		return r, true
 	}
@@ -91,6 +100,20 @@ func (rr *requestReader) next() (request, bool) {
 	return r, true
 }
 
+// peek returns the first byte of the next value, or 0 if the input has ended or failed, which
+// Decode then reports. It does not use Decoder.More, because how far that reads, and what it leaves
+// in the buffer, depends on the version of Go.
+func (rr *requestReader) peek() byte {
+	buffered := rr.values.Buffered()
+	var b [1]byte
+	for n, _ := buffered.Read(b[:]); n > 0; n, _ = buffered.Read(b[:]) {
+		if strings.IndexByte(jsonSpace, b[0]) < 0 {
+			return b[0]
+		}
+	}
+	return rr.lines.skipSpace()
+}
+
 func (rr *requestReader) describeJSONError(r request, err error) error {
 	_, isSyntax := errors.AsType[*json.SyntaxError](err)
 	switch {
@@ -101,7 +124,7 @@ func (rr *requestReader) describeJSONError(r request, err error) error {
 	case isSyntax && rr.lines.line > r.line:
 		return fmt.Errorf("the JSON value continues on line %d, which has an %w", rr.lines.line, err)
 	case isSyntax: // for a CSV file or a file's name, the decoder's error alone misleads
-		return fmt.Errorf("%w; expected JSON values, without commas or comments between them", err)
+		return fmt.Errorf("%w; %s", err, expectedValues)
 	default:
 		return err
 	}
@@ -138,6 +161,21 @@ func (l *lineReader) Read(p []byte) (int, error) {
 	return n, nil
 }
 
+// skipSpace discards white space, and returns the byte that Read will return next, or 0 if there is
+// none. Call it only between values, because white space inside a string is data.
+func (l *lineReader) skipSpace() byte {
+	for {
+		l.rest = bytes.TrimLeft(l.rest, jsonSpace)
+		if len(l.rest) > 0 {
+			return l.rest[0]
+		}
+		if l.err != nil {
+			return 0
+		}
+		l.readPart()
+	}
+}
+
 // readPart reads the next line, or as much of it as fits in the buffer.
 func (l *lineReader) readPart() {
 	l.rest, l.err = l.input.ReadSlice('\n')
@@ -146,7 +184,7 @@ func (l *lineReader) readPart() {
 
 		// JSON has no line end inside a string, so this padding is never data. A byte order mark
 		// begins a line where files have been concatenated.
-		l.rest = bytes.TrimLeft(l.rest, " \t\r\n\ufeff")
+		l.rest = bytes.TrimLeft(l.rest, jsonSpace+"\ufeff")
 	}
 	l.hasZeroByte = l.hasZeroByte || bytes.IndexByte(l.rest, 0) >= 0
 

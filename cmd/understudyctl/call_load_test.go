@@ -1,6 +1,7 @@
 package main
 
 import (
+	"bufio"
 	"bytes"
 	"context"
 	"errors"
@@ -74,6 +75,41 @@ func TestLoadReadsFilesAsPeopleSaveThem(t *testing.T) {
 	}
 }
 
+// How far the JSON decoder reads ahead depends on the version of Go, and must not move a line.
+func TestRequestsBeginOnTheirLinesWithAnySpacing(t *testing.T) {
+	t.Parallel()
+	method := newLoad(1, succeed).method
+	values := []string{"{}", "{\n\"a\": [1,\n\n2]\n}", `" a "`, "12", "true"}
+	spaces := []string{" ", "\t", "\n", "\r\n", "\n\n  ", strings.Repeat(" ", 5000)}
+	for seed := range uint64(300) {
+		random := rand.New(rand.NewPCG(seed, 0))
+		var text strings.Builder
+		var want []int
+		add := func(value string) {
+			for range 1 + random.IntN(3) {
+				text.WriteString(spaces[random.IntN(len(spaces))])
+			}
+			want = append(want, 1+strings.Count(text.String(), "\n"))
+			text.WriteString(value)
+		}
+		count := 1 + random.IntN(5)
+		for range count {
+			add(values[random.IntN(len(values))])
+		}
+		add([]string{",", ":", "[", "}"}[random.IntN(4)] + "\n\n{}")
+
+		requests := newRequestReader(method, strings.NewReader(text.String()), requestSet{{1, count}})
+		for i, line := range want {
+			r, ok := requests.next()
+			isBad := i == count
+			if !ok || r.line != line || (r.err != nil) != isBad {
+				t.Fatalf("seed %d: value %d begins on line %d, with the error %v; want line %d",
+					seed, i+1, r.line, r.err, line)
+			}
+		}
+	}
+}
+
 // endless repeats one byte.
 type endless byte
 
@@ -84,6 +120,7 @@ func (e endless) Read(p []byte) (int, error) {
 func TestLoadNamesTheCauseOfBadInput(t *testing.T) {
 	t.Parallel()
 	two := numbered(2)
+	spaces := strings.Repeat(" ", 10_000) // longer than one read
 	for input, want := range map[string]string{
 		"":                                "the input is empty",
 		"\r\n":                            "the input is empty",
@@ -94,6 +131,10 @@ func TestLoadNamesTheCauseOfBadInput(t *testing.T) {
 		two + "null":                      `^line 3: unexpected token null.*--skip 1-2$`,
 		"{},\n{}":                         `^line 1 \(request 2\): invalid character ','.*--skip 1$`,
 		"\n [{},\n{}]":                    `^line 2 \(request 1\): the value is an array.*No request was executed.$`,
+		"{}\n:\n\n{}":                     `^line 2: invalid character ':'.*--skip 1$`,
+		two + "[{},\n":                    `^line 3: the value is an array.*--skip 1-2$`,
+		"{} \t[{},\n":                     `^line 1 \(request 2\): the value is an array.*--skip 1$`,
+		"{}" + spaces + "\n [":            `^line 2: the value is an array.*--skip 1$`,
 		"name,number\na,1":                `^line 1: .*; expected JSON values`,
 		"{\x00}\x00":                      `^line 1: .*UTF-16 without a byte order mark`,
 	} {
@@ -105,6 +146,9 @@ func TestLoadNamesTheCauseOfBadInput(t *testing.T) {
 	wantMatch(t, l.run(t.Context(), strings.NewReader(two), io.Discard, io.Discard), "the input has only 2")
 
 	huge := newRequestReader(l.method, io.MultiReader(strings.NewReader(`{"group":"`), endless('a')), nil)
+	// The JSON decoder of Go 1.27 copies its buffer onto itself before each read. That is free
+	// except with the race detector, where small reads of this value take more than ten minutes.
+	huge.lines.input = bufio.NewReaderSize(huge.lines.input, maxRequestJSON/8)
 	r, _ := huge.next()
 	wantMatch(t, r.err, "exceeds 128 MiB")
 }
