@@ -23,10 +23,8 @@ import (
 // maxRequestJSON limits the bytes of one JSON value. It allows the largest request in base64.
 const maxRequestJSON = 2 * wire.MaxMessage
 
-const (
-	jsonSpace      = " \t\r\n"
-	expectedValues = "expected JSON values, without commas or comments between them"
-)
+// jsonSpace has the bytes that JSON treats as white space.
+const jsonSpace = " \t\r\n"
 
 var (
 	errNoRequest       = errors.New("the input is empty; write {} for a request without fields")
@@ -72,8 +70,9 @@ func (rr *requestReader) next() (request, bool) {
 	r := request{number: rr.count + 1, line: max(rr.lines.line, 1)}
 
 	// The decoder of Go 1.27 would read past a separator, and so blame a later line.
-	if first == ',' || first == ':' {
-		r.err = fmt.Errorf("invalid character %q; %s", first, expectedValues)
+	isSeparator := first == ',' || first == ':'
+	if isSeparator {
+		r.err = rr.describeSyntaxError(r, fmt.Errorf("invalid character %q", first))
 		return r, true
 	}
 
@@ -100,9 +99,9 @@ func (rr *requestReader) next() (request, bool) {
 	return r, true
 }
 
-// peek returns the first byte of the next value, or 0 if the input has ended or failed, which
-// Decode then reports. It does not use Decoder.More, because how far that reads, and what it leaves
-// in the buffer, depends on the version of Go.
+// peek returns the first byte of the next value. If the input has ended or failed, it returns 0,
+// which only Decode can tell from a zero byte. It does not use Decoder.More, because how far that
+// reads, and what it leaves in the buffer, depend on the version of Go.
 func (rr *requestReader) peek() byte {
 	buffered := rr.values.Buffered()
 	var b [1]byte
@@ -119,14 +118,21 @@ func (rr *requestReader) describeJSONError(r request, err error) error {
 	switch {
 	case errors.Is(err, io.ErrUnexpectedEOF):
 		return errors.New("the input ends inside this JSON value; check whether it is truncated")
-	case isSyntax && rr.lines.hasZeroByte:
-		return errors.New("the input is binary, or UTF-16 without a byte order mark; save it as UTF-8")
-	case isSyntax && rr.lines.line > r.line:
-		return fmt.Errorf("the JSON value continues on line %d, which has an %w", rr.lines.line, err)
-	case isSyntax: // for a CSV file or a file's name, the decoder's error alone misleads
-		return fmt.Errorf("%w; %s", err, expectedValues)
+	case isSyntax:
+		return rr.describeSyntaxError(r, err)
 	default:
 		return err
+	}
+}
+
+func (rr *requestReader) describeSyntaxError(r request, err error) error {
+	switch {
+	case rr.lines.hasZeroByte:
+		return errors.New("the input is binary, or UTF-16 without a byte order mark; save it as UTF-8")
+	case rr.lines.line > r.line:
+		return fmt.Errorf("the JSON value continues on line %d, which has an %w", rr.lines.line, err)
+	default: // for a CSV file or a file's name, the decoder's error alone misleads
+		return fmt.Errorf("%w; expected JSON values, without commas or comments between them", err)
 	}
 }
 
@@ -136,7 +142,7 @@ func (rr *requestReader) describeJSONError(r request, err error) error {
 type lineReader struct {
 	input       *bufio.Reader
 	budget      int // the bytes after which Read fails
-	line        int // of the bytes that Read has returned last
+	line        int // of the current part
 	hasZeroByte bool
 
 	rest      []byte // of the current part of a line

@@ -14,6 +14,7 @@ import (
 	"sync"
 	"syscall"
 	"testing"
+	"testing/iotest"
 	"testing/synctest"
 	"time"
 
@@ -75,7 +76,8 @@ func TestLoadReadsFilesAsPeopleSaveThem(t *testing.T) {
 	}
 }
 
-// How far the JSON decoder reads ahead depends on the version of Go, and must not move a line.
+// How far the JSON decoder reads ahead depends on the version of Go, and must not change the lines
+// that requests report.
 func TestRequestsBeginOnTheirLinesWithAnySpacing(t *testing.T) {
 	t.Parallel()
 	method := newLoad(1, succeed).method
@@ -110,6 +112,23 @@ func TestRequestsBeginOnTheirLinesWithAnySpacing(t *testing.T) {
 	}
 }
 
+func TestLoadKeepsSpacesInsideAValue(t *testing.T) {
+	t.Parallel()
+	value := `{"group":"` + strings.Repeat(" ", 10_000) + `"}` // longer than one read
+	var out bytes.Buffer
+	err := newLoad(1, succeed).run(t.Context(), strings.NewReader(value+value+" "+value), &out, io.Discard)
+	if err != nil || out.String() != strings.Repeat(value+"\n", 3) {
+		t.Errorf("got %d bytes and %v, want the three values unchanged", out.Len(), err)
+	}
+}
+
+func TestLoadReportsAReadErrorBetweenValues(t *testing.T) {
+	t.Parallel()
+	input := io.MultiReader(strings.NewReader("{}\n \n"), iotest.ErrReader(syscall.EIO))
+	err := newLoad(1, succeed).run(t.Context(), input, io.Discard, io.Discard)
+	wantMatch(t, err, syscall.EIO.Error()+`.*--skip 1$`)
+}
+
 // endless repeats one byte.
 type endless byte
 
@@ -135,6 +154,7 @@ func TestLoadNamesTheCauseOfBadInput(t *testing.T) {
 		two + "[{},\n":                    `^line 3: the value is an array.*--skip 1-2$`,
 		"{} \t[{},\n":                     `^line 1 \(request 2\): the value is an array.*--skip 1$`,
 		"{}" + spaces + "\n [":            `^line 2: the value is an array.*--skip 1$`,
+		",\x00a\x00":                      `^line 1: .*UTF-16 without a byte order mark`,
 		"name,number\na,1":                `^line 1: .*; expected JSON values`,
 		"{\x00}\x00":                      `^line 1: .*UTF-16 without a byte order mark`,
 	} {
