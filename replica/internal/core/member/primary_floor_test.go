@@ -1,0 +1,54 @@
+package member
+
+import (
+	"errors"
+	"strings"
+	"testing"
+
+	"github.com/understudy-rpc/understudy/replica/internal/rules/membership"
+)
+
+// An isolated primary is below the floor when it learns of its successor. That news wakes the calls
+// that wait there, and they must move on to the successor instead of failing.
+func TestDeposedPrimaryDoesNotBlameTheFloor(t *testing.T) {
+	t.Parallel()
+	refusals := map[string]func(*Primary) error{
+		"write": func(pr *Primary) error {
+			pr.m.mu.Lock()
+			defer pr.m.mu.Unlock()
+			return new(Request).awaitFloor(t.Context(), pr)
+		},
+		"read index": func(pr *Primary) error {
+			_, err := pr.readIndex(t.Context(), false)
+			return err
+		},
+		"stream": func(pr *Primary) error {
+			_, err := (&StreamingCall{m: pr.m, pr: pr}).ReadIndex(t.Context(), false)
+			return err
+		},
+		"session": func(pr *Primary) error { return pr.Backups.checkOpen() },
+	}
+	ends := map[string]func(*State){
+		"incarnation has ended": func(m *State) { m.end(ErrDeposed) },
+		"role has ended":        func(m *State) { m.role = new(backup) },
+	}
+	for call, refuse := range refusals {
+		for name, end := range ends {
+			t.Run(call+"/"+name, func(t *testing.T) {
+				m := newTestPrimary(t)
+				m.minInSync = 2
+				pr := m.primary()
+				bs := addBackupStream(m, "backup", membership.InSync, func(error) {})
+				pr.peers().RetainUnanswered(bs.peer, nil, membership.Floor{MinInSync: 9})
+				if err := refuse(pr); err == nil || !strings.Contains(err.Error(), "too few replicas") {
+					t.Fatalf("the serving primary returned %v, want an error about MinInSync", err)
+				}
+
+				end(m)
+				if err := refuse(pr); !errors.Is(err, ErrNotPrimary) {
+					t.Errorf("got %v, want ErrNotPrimary", err)
+				}
+			})
+		}
+	}
+}
