@@ -9,6 +9,7 @@ for module in bench examples test/compat/etcdapi test/system/examples; do
 	(cd $module && $RACETEST -p 1 ./...)
 done
 
+make test RACE=-race
 UNDERSTUDY_LOAD=crowded $RACETEST -timeout 60m ./replica
 
 cd test
