@@ -121,6 +121,8 @@ func (r *Request) checkJournal(pr *Primary) error {
 	switch {
 	case !pr.m.journalFailed:
 		return nil
+	case pr.hasEnded():
+		return ErrNotPrimary
 	case !pr.m.refusesWrites || r.MidStream || pr.Backups.tracker.HasUnknownLog(): // as in floorError
 		return ErrNotPrimary
 	}

@@ -52,3 +52,27 @@ func TestDeposedPrimaryDoesNotBlameTheFloor(t *testing.T) {
 		}
 	}
 }
+
+// A primary whose journal has failed ends its incarnation once another replica can serve.
+func TestEndedPrimaryDoesNotBlameItsJournal(t *testing.T) {
+	t.Parallel()
+	for call, refuse := range map[string]func(*Primary) error{
+		"write":   new(Request).checkJournal,
+		"duty":    (*Primary).CheckWritable,
+		"session": func(pr *Primary) error { return pr.Backups.checkOpen() },
+	} {
+		t.Run(call, func(t *testing.T) {
+			m := newTestPrimary(t)
+			m.journalFailed = true
+			m.refusesWrites = true
+			if err := refuse(m.primary()); err == nil || !strings.Contains(err.Error(), "journal has failed") {
+				t.Fatalf("the serving primary returned %v, want an error about its journal", err)
+			}
+
+			m.end(ErrDeposed)
+			if err := refuse(m.primary()); !errors.Is(err, ErrNotPrimary) {
+				t.Errorf("got %v, want ErrNotPrimary", err)
+			}
+		})
+	}
+}
