@@ -9,7 +9,9 @@ for module in bench examples test/compat/etcdapi test/system/examples; do
 	(cd $module && $RACETEST -p 1 ./...)
 done
 
+# This includes the tests that .ci/run exempts from the detector.
 make test RACE=-race
+
 UNDERSTUDY_LOAD=crowded $RACETEST -timeout 60m ./replica
 
 cd test
