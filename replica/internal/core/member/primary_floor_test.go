@@ -5,6 +5,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/understudy-rpc/understudy/orderstate"
 	"github.com/understudy-rpc/understudy/replica/internal/rules/membership"
 )
 
@@ -18,6 +19,12 @@ func TestDeposedPrimaryDoesNotBlameTheFloor(t *testing.T) {
 			defer pr.m.mu.Unlock()
 			return new(Request).awaitFloor(t.Context(), pr)
 		},
+		"read": func(pr *Primary) error {
+			// The primary would serve the read if the backup had every entry.
+			pr.state.Open(orderstate.Nonce{1}, 0, nil, 0)
+			return new(Request).checkRead(pr)
+		},
+		"duty": (*Primary).CheckWritable,
 		"read index": func(pr *Primary) error {
 			_, err := pr.readIndex(t.Context(), false)
 			return err
@@ -39,6 +46,10 @@ func TestDeposedPrimaryDoesNotBlameTheFloor(t *testing.T) {
 				m.minInSync = 2
 				pr := m.primary()
 				bs := addBackupStream(m, "backup", membership.InSync, func(error) {})
+				// With an unknown log, floorError would keep the reason of any rejection.
+				if _, err := pr.Backups.tracker.Acknowledge(bs.peer, membership.Ack{}, m.floor()); err != nil {
+					t.Fatal(err)
+				}
 				pr.peers().RetainUnanswered(bs.peer, nil, membership.Floor{MinInSync: 9})
 				if err := refuse(pr); err == nil || !strings.Contains(err.Error(), "too few replicas") {
 					t.Fatalf("the serving primary returned %v, want an error about MinInSync", err)
